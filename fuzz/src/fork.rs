@@ -1,7 +1,7 @@
 //! Strict reader of streams that represents the oldest peers. It extends the simulator's reader of
 //! datagrams, which lists the rules. Every message that the library writes must pass.
 
-use memberlist::sim::go_sidecar::Kind::{Address, Bool, Bytes, Name, Number, Text, Versions};
+use memberlist::sim::go_sidecar::FieldType::{Address, Bool, Bytes, Name, Number, Text, Versions};
 use memberlist::sim::go_sidecar::{Fields, Result, Structure, check_message, decompress};
 
 const PUSH_PULL: Fields = &[
@@ -34,15 +34,17 @@ pub fn check_stream(stream: &[u8], cluster: &str) -> Result<()> {
         0 | 2 => return check_message(&message, cluster),
         6 => {
             let header = read(PUSH_PULL)?;
-            for _ in 0..header.number("Nodes").unwrap_or_default() {
+            for _ in 0..header.number_field("Nodes").unwrap_or_default() {
                 let node = read(PUSH_NODE)?;
-                if node.number("State") == Some(0) && node.number("Incarnation") == Some(0) {
+                if node.number_field("State") == Some(0)
+                    && node.number_field("Incarnation") == Some(0)
+                {
                     return Err("alive at incarnation 0".to_owned());
                 }
             }
-            header.number("UserStateLen")
+            header.number_field("UserStateLen")
         }
-        8 => read(USER)?.number("UserMsgLen"),
+        8 => read(USER)?.number_field("UserMsgLen"),
         13 => read(ERROR).map(|_| Some(0))?,
         other => return Err(format!("stream of type {other}")),
     };

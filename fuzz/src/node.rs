@@ -155,7 +155,7 @@ impl Bench {
                     failed: Some(Duration::from_secs(3600 * hours)),
                     has_left: false,
                 };
-                self.node.add_lost(self.now, vec![lost]);
+                self.node.add_lost_members(self.now, vec![lost]);
             }
             Operation::Broadcast { key, length } => {
                 let payload = Bytes::from(vec![b'b'; length.into()]);
@@ -348,7 +348,7 @@ impl Bench {
 
     /// Checks that every peer can read the node's side of a state exchange.
     fn check_our_side(&self, join: bool) {
-        let mut ours = self.node.push_pull(join);
+        let mut ours = self.node.local_push_pull_state(join);
         assert!(ours.nodes.iter().all(|node| node.incarnation > 0));
         let filter = self.node.config().cluster_filter();
         for node in &mut ours.nodes {

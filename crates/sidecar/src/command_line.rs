@@ -13,14 +13,14 @@ use keys::token::{self, JoinToken, TokenError};
 use problem::Exit;
 use sys::text::suggest::Vocabulary;
 
-const ABOUT: &str = "Service discovery for all Docker environments, without a central server.\n\
+const ABOUT_TEXT: &str = "Service discovery for all Docker environments, without a central server.\n\
                      Without a command, it starts the agent. Settings: `sidecar help variables`.";
 
 static VERSION: LazyLock<String> = LazyLock::new(|| crate::VERSION.to_string());
 
 /// The command line. Its help fits on two screens of 24 lines and 80 columns, so each description is one short line.
 #[derive(Debug, Parser)]
-#[command(name = "sidecar", version = VERSION.as_str(), about = ABOUT, long_about = None, after_help = EXIT_CODES_HELP)]
+#[command(name = "sidecar", version = VERSION.as_str(), about = ABOUT_TEXT, long_about = None, after_help = EXIT_CODES_HELP)]
 pub struct Cli {
     /// Command to run; without one, start the agent of this host.
     #[command(subcommand)]
@@ -144,7 +144,7 @@ pub enum StaticAction {
 
 /// Returns the exit code for an invalid command line. The agent and its old subcommands exit with
 /// 1, as Go Sidecar does; the operator's commands with [`Exit::Usage`].
-pub fn usage_exit(mut words: impl Iterator<Item = OsString>) -> Exit {
+pub fn usage_exit_code(mut words: impl Iterator<Item = OsString>) -> Exit {
     let is_client = |word: &str| {
         commands::ClientCommand::has_subcommand(word)
             || commands::DeployCommand::has_subcommand(word)
@@ -160,13 +160,15 @@ pub fn usage_exit(mut words: impl Iterator<Item = OsString>) -> Exit {
 /// Returns an error if a setting such as `NAME=value` is passed as an argument. Call it before
 /// parsing, because errors from the parser and from commands would echo the value. `words` are the
 /// arguments without the binary's name.
-pub fn misplaced_setting(words: impl Iterator<Item = OsString>) -> Option<String> {
+pub fn misplaced_setting_error(words: impl Iterator<Item = OsString>) -> Option<String> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
     // Completion passes on whatever the user has typed, and `join` takes a line.
     if ["complete", "join"].contains(&&**words.first()?) {
         return None;
     }
-    let name = words.iter().find_map(|word| variable_in(word))?;
+    let name = words
+        .iter()
+        .find_map(|word| variable_name_in_argument(word))?;
     Some(format!(
         "{name} is an environment variable, not an argument; put it before the command (`{name}=… sidecar`), on a \
          line of /etc/default/sidecar for the service, or after `docker run -e`"
@@ -174,9 +176,9 @@ pub fn misplaced_setting(words: impl Iterator<Item = OsString>) -> Option<String
 }
 
 /// Returns the variable name for an argument such as `NAME=value`, or for a bare join token.
-fn variable_in(word: &str) -> Option<&str> {
+fn variable_name_in_argument(word: &str) -> Option<&str> {
     if matches!(JoinToken::parse(word), Ok(_) | Err(TokenError::OfGuest)) {
-        return Some(token::VARIABLE);
+        return Some(token::TOKEN_ENV_VAR);
     }
     let (name, _) = word.trim_start_matches("export ").split_once('=')?;
     let is_name = name
@@ -196,11 +198,11 @@ pub fn unknown_argument_message(
         Some(ContextValue::String(text)) => Some(text.as_str()),
         _ => None,
     };
-    let (path, command) = command_of(words);
+    let (path, command) = find_subcommand_path(words);
     if error.kind() == ErrorKind::InvalidSubcommand {
         let unknown = context(ContextKind::InvalidSubcommand)?;
         if path == "sidecar"
-            && let Some(error) = crate::missing_commands::error(unknown)
+            && let Some(error) = crate::missing_commands::missing_command_error(unknown)
         {
             return Some(error);
         }
@@ -249,7 +251,7 @@ fn unknown_command_hint(unknown: &str, path: &str, command: &clap::Command) -> S
 
 /// Returns the command of a command line, and its name with those of its parents, such as
 /// `sidecar static check`.
-fn command_of(words: impl Iterator<Item = OsString>) -> (String, clap::Command) {
+fn find_subcommand_path(words: impl Iterator<Item = OsString>) -> (String, clap::Command) {
     let mut command = Cli::command();
     let mut path = command.get_name().to_owned();
     for word in words {
@@ -338,7 +340,7 @@ mod tests {
 
     #[test]
     fn setting_as_an_argument_is_named_without_its_value() {
-        let error = |line: &str| misplaced_setting(line.split(',').map(OsString::from));
+        let error = |line: &str| misplaced_setting_error(line.split(',').map(OsString::from));
         for (line, name) in [
             ("SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),
             ("export SIDECAR_JOIN=s3cret", "SIDECAR_JOIN"),

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use clap::{Command, builder::StyledStr};
 
 /// Commands by purpose. Each gets a line with its description.
-const GROUPS: [(&str, &str); 4] = [
+const COMMAND_GROUPS: [(&str, &str); 4] = [
     ("Observe", "status services members top watch history"),
     ("Diagnose", "explain doctor"),
     (
@@ -17,8 +17,8 @@ const GROUPS: [(&str, &str); 4] = [
 ];
 /// Commands that are listed by name only.
 const OTHER_COMMANDS: &str = "home join-token services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
-const OTHERS_PER_LINE: usize = 6;
-const NAME_COLUMNS: usize = 10;
+const OTHER_COMMANDS_PER_LINE: usize = 6;
+const NAME_COLUMN_WIDTH: usize = 10;
 
 /// Replaces the plain list of commands in the help of the program.
 pub(crate) fn with_grouped_help(program: Command) -> Command {
@@ -28,7 +28,7 @@ pub(crate) fn with_grouped_help(program: Command) -> Command {
     );
     let mut text = StyledStr::from("{about}\n{usage-heading} {usage}\n");
     // Writing to a string cannot fail.
-    for (title, names) in GROUPS {
+    for (title, names) in COMMAND_GROUPS {
         let _ = writeln!(text, "{heading}{title}:{heading:#}");
         // The minimal build and the one for macOS lack some commands.
         for command in names
@@ -39,7 +39,10 @@ pub(crate) fn with_grouped_help(program: Command) -> Command {
                 command.get_name(),
                 command.get_about().cloned().unwrap_or_default(),
             );
-            let _ = writeln!(text, "  {literal}{name:NAME_COLUMNS$}{literal:#}  {about}");
+            let _ = writeln!(
+                text,
+                "  {literal}{name:NAME_COLUMN_WIDTH$}{literal:#}  {about}"
+            );
         }
     }
     let _ = writeln!(
@@ -47,8 +50,8 @@ pub(crate) fn with_grouped_help(program: Command) -> Command {
         "{heading}Other commands{heading:#} (see `sidecar help COMMAND`):"
     );
     let is_built_in = |name: &&str| program.find_subcommand(name).is_some();
-    for names in
-        Vec::from_iter(OTHER_COMMANDS.split(' ').filter(is_built_in)).chunks(OTHERS_PER_LINE)
+    for names in Vec::from_iter(OTHER_COMMANDS.split(' ').filter(is_built_in))
+        .chunks(OTHER_COMMANDS_PER_LINE)
     {
         let _ = writeln!(text, "  {literal}{}{literal:#}", names.join(", "));
     }
@@ -75,7 +78,7 @@ pub(crate) fn missing_commands(program: &Command) -> Vec<&'static str> {
 }
 
 pub(crate) fn listed_commands() -> impl Iterator<Item = &'static str> {
-    let groups = GROUPS
+    let groups = COMMAND_GROUPS
         .iter()
         .map(|(_, names)| *names)
         .chain([OTHER_COMMANDS]);

@@ -5,7 +5,7 @@ use clap::{Arg, Command};
 use cli::terminal::EXIT_CODES_HELP;
 use config::variables::VARIABLES;
 
-const SIGNALS: [(&str, &str); 4] = [
+const SIGNAL_DESCRIPTIONS: [(&str, &str); 4] = [
     ("SIGTERM, SIGINT", "Leave the cluster and stop"),
     (
         "SIGUSR1",
@@ -19,7 +19,7 @@ const SIGNALS: [(&str, &str); 4] = [
 ];
 
 /// Files of the Debian package.
-const FILES: [(&str, &str); 4] = [
+const FILE_DESCRIPTIONS: [(&str, &str); 4] = [
     (
         "/etc/default/sidecar",
         "Variables of the agent that systemd starts; `systemctl restart sidecar` applies them",
@@ -34,25 +34,25 @@ pub fn render(mut program: Command) -> String {
     program.build();
     let version = program.get_version().unwrap_or_default();
     // Without hyphenation and justification, names of variables can be searched for and copied.
-    let mut page = Page(format!(
+    let mut page = RoffPage(format!(
         ".TH SIDECAR 1 \"\" \"sidecar {version}\"\n.nh\n.ad l\n"
     ));
-    page.heading("SH", "NAME");
-    page.text(&format!("sidecar - {}", env!("CARGO_PKG_DESCRIPTION")));
-    page.heading("SH", "SYNOPSIS");
-    page.text(&usage(&program));
-    page.heading("SH", "DESCRIPTION");
-    page.description(&program);
-    page.heading("SH", "OPTIONS");
-    page.arguments(&program);
-    page.heading("SH", "COMMANDS");
+    page.add_heading("SH", "NAME");
+    page.add_text(&format!("sidecar - {}", env!("CARGO_PKG_DESCRIPTION")));
+    page.add_heading("SH", "SYNOPSIS");
+    page.add_text(&usage_line(&program));
+    page.add_heading("SH", "DESCRIPTION");
+    page.add_description(&program);
+    page.add_heading("SH", "OPTIONS");
+    page.add_arguments(&program);
+    page.add_heading("SH", "COMMANDS");
     let missing = crate::help::missing_commands(&program).join(", ");
     if !missing.is_empty() {
-        page.text(&format!("This build lacks {missing}. The Debian package and the full archive for Linux have them."));
+        page.add_text(&format!("This build lacks {missing}. The Debian package and the full archive for Linux have them."));
     }
-    page.subcommands(&program);
-    page.heading("SH", "ENVIRONMENT");
-    page.text("Settings of the agent. A flag overrides its variable.");
+    page.add_subcommands(&program);
+    page.add_heading("SH", "ENVIRONMENT");
+    page.add_text("Settings of the agent. A flag overrides its variable.");
     for variable in VARIABLES {
         let flag = variable.flag.map(|flag| format!("--{}", flag.long));
         let notes = [
@@ -60,38 +60,41 @@ pub fn render(mut program: Command) -> String {
             ("Flag", &flag.unwrap_or_default()),
             ("Fallback", &variable.fallbacks.join(", ")),
         ];
-        page.item(variable.name, variable.help, &notes);
+        page.add_item(variable.name, variable.help, &notes);
     }
-    for (title, items) in [("SIGNALS", &SIGNALS[..]), ("FILES", &FILES)] {
-        page.heading("SH", title);
+    for (title, items) in [
+        ("SIGNALS", &SIGNAL_DESCRIPTIONS[..]),
+        ("FILES", &FILE_DESCRIPTIONS),
+    ] {
+        page.add_heading("SH", title);
         for (name, text) in items {
-            page.item(name, text, &[]);
+            page.add_item(name, text, &[]);
         }
     }
-    page.heading("SH", "EXIT STATUS");
+    page.add_heading("SH", "EXIT STATUS");
     for line in EXIT_CODES_HELP.lines() {
         let columns = line.split("  ").map(str::trim);
         let columns = Vec::from_iter(columns.filter(|column| !column.is_empty()));
         if let [text] = columns[..] {
-            page.text(text);
+            page.add_text(text);
         }
         for [code, meaning] in columns.as_chunks().0 {
-            page.item(code, meaning, &[]);
+            page.add_item(code, meaning, &[]);
         }
     }
     page.0
 }
 
-struct Page(String);
+struct RoffPage(String);
 
-impl Page {
-    fn heading(&mut self, request: &str, title: &str) {
+impl RoffPage {
+    fn add_heading(&mut self, request: &str, title: &str) {
         self.0 += &format!(".{request}\n");
-        self.text(title);
+        self.add_text(title);
     }
 
     /// Adds text in which no character has a meaning for roff. An empty line begins a paragraph.
-    fn text(&mut self, text: &str) {
+    fn add_text(&mut self, text: &str) {
         for line in text.lines().map(str::trim) {
             self.0 += if line.is_empty() { ".sp" } else { r"\&" };
             for char in line.chars() {
@@ -113,22 +116,22 @@ impl Page {
     }
 
     /// Adds a bold term with its text, and a line for each note that has a value.
-    fn item(&mut self, term: &str, text: &str, notes: &[(&str, &str)]) {
+    fn add_item(&mut self, term: &str, text: &str, notes: &[(&str, &str)]) {
         self.0 += ".TP\n.B\n";
-        self.text(term);
-        self.text(text);
+        self.add_text(term);
+        self.add_text(text);
         for (label, value) in notes.iter().filter(|(_, value)| !value.is_empty()) {
             self.0 += ".br\n";
-            self.text(&format!("{label}: {value}"));
+            self.add_text(&format!("{label}: {value}"));
         }
     }
 
-    fn description(&mut self, command: &Command) {
+    fn add_description(&mut self, command: &Command) {
         let about = command.get_long_about().or_else(|| command.get_about());
-        self.text(&about.map(ToString::to_string).unwrap_or_default());
+        self.add_text(&about.map(ToString::to_string).unwrap_or_default());
     }
 
-    fn arguments(&mut self, command: &Command) {
+    fn add_arguments(&mut self, command: &Command) {
         let is_shown = |argument: &&Arg| !argument.is_hide_set() && argument.get_id() != "help";
         for argument in command.get_arguments().filter(is_shown) {
             let short = argument.get_short().map(|short| format!("-{short}, "));
@@ -140,7 +143,7 @@ impl Page {
                 let given = argument.get_default_values().iter();
                 defaults.extend(given.map(|value| value.to_string_lossy()));
             }
-            self.item(
+            self.add_item(
                 &format!("{}{argument}", short.unwrap_or_default()),
                 &help.map(ToString::to_string).unwrap_or_default(),
                 &[
@@ -151,18 +154,18 @@ impl Page {
         }
     }
 
-    fn subcommands(&mut self, parent: &Command) {
+    fn add_subcommands(&mut self, parent: &Command) {
         let is_shown = |command: &&Command| !command.is_hide_set() && command.get_name() != "help";
         for command in parent.get_subcommands().filter(is_shown) {
-            self.heading("SS", &usage(command));
-            self.description(command);
-            self.arguments(command);
-            self.subcommands(command);
+            self.add_heading("SS", &usage_line(command));
+            self.add_description(command);
+            self.add_arguments(command);
+            self.add_subcommands(command);
         }
     }
 }
 
-fn usage(command: &Command) -> String {
+fn usage_line(command: &Command) -> String {
     let usage = command.clone().render_usage().to_string();
     usage.trim_start_matches("Usage: ").to_owned()
 }
@@ -191,8 +194,8 @@ mod tests {
 
     #[test]
     fn text_cannot_become_a_request_of_roff() {
-        let mut page = Page(String::new());
-        page.text(".so a\n\n'b' \\n --c …");
+        let mut page = RoffPage(String::new());
+        page.add_text(".so a\n\n'b' \\n --c …");
         let escaped = "\\&.so a\n.sp\n\\&\\(aqb\\(aq \\en \\-\\-c \\[u2026]\n";
         assert_eq!(page.0, escaped);
     }

@@ -27,21 +27,21 @@ pub fn main() -> ExitCode {
     if let Some(exit) = compose::stand_in::run(words()) {
         return exit;
     }
-    if let Some(error) = command_line::misplaced_setting(words()) {
+    if let Some(error) = command_line::misplaced_setting_error(words()) {
         print_error(&error);
-        return ExitCode::from(command_line::usage_exit(words()) as u8);
+        return ExitCode::from(command_line::usage_exit_code(words()) as u8);
     }
     let exit = match command_line::parse() {
-        Ok(cli) => run(&cli).unwrap_or_else(|error| report(&error)),
+        Ok(cli) => run(&cli).unwrap_or_else(|error| report_error(&error)),
         Err(error) => {
             // Printing fails only if the output is closed, and then there is no place to report it.
             match command_line::unknown_argument_message(&error, words()) {
                 Some(complaint) => print_error(&complaint),
-                None if error.use_stderr() => drop(Output::stderr().styled(&error.render())),
-                None => drop(Output::stdout().styled(&error.render())),
+                None if error.use_stderr() => drop(Output::stderr().write_styled(&error.render())),
+                None => drop(Output::stdout().write_styled(&error.render())),
             }
             match error.use_stderr() {
-                true => command_line::usage_exit(words()),
+                true => command_line::usage_exit_code(words()),
                 false => Exit::Ok,
             }
         }
@@ -74,9 +74,9 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
             output.write("\n")?;
         }
         Some(Command::Static { action }) => block_on(check_static_file(cli, action, output))??,
-        Some(Command::HaproxyApi(flags)) => run_companion(flags.clone())?,
+        Some(Command::HaproxyApi(flags)) => run_haproxy_api(flags.clone())?,
         Some(Command::EnvoyBootstrap { sotw, admin }) => {
-            output.json(&bootstrap(cli, *sotw, *admin)?)?;
+            output.json(&envoy_bootstrap_json(cli, *sotw, *admin)?)?;
         }
         #[cfg(feature = "demo")]
         Some(Command::Demo) => block_on(demo::run())??,
@@ -115,13 +115,13 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
 
 fn run_agent(cli: &Cli) -> anyhow::Result<()> {
     run_until_signal(|signals| {
-        let config = resolve(cli)?;
+        let config = resolve_config(cli)?;
         logging::start(config.log_level, config.log_format);
         Ok(agent::run(config, crate::VERSION, &cli.agent, signals))
     })
 }
 
-fn run_companion(flags: HaproxyApiFlags) -> anyhow::Result<()> {
+fn run_haproxy_api(flags: HaproxyApiFlags) -> anyhow::Result<()> {
     run_until_signal(|signals| {
         let settings = haproxy_api::settings::Settings::read(flags, &config::environment())?;
         logging::start(settings.log_level, LogFormat::Text);
@@ -154,7 +154,7 @@ fn block_on<T>(task: impl Future<Output = T>) -> std::io::Result<T> {
     Ok(outcome)
 }
 
-fn resolve(cli: &Cli) -> anyhow::Result<config::Config> {
+fn resolve_config(cli: &Cli) -> anyhow::Result<config::Config> {
     cli.agent
         .resolve()
         .map_err(|errors| config::invalid_config_error(&errors))
@@ -166,19 +166,23 @@ async fn check_static_file(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let StaticAction::Check { file, json } = action;
-    let config = resolve(cli)?;
+    let config = resolve_config(cli)?;
     let file = file.clone().unwrap_or_else(|| config.static_file.clone());
-    let outcome = static_check::check(&config, file).await?;
+    let outcome = static_check::preview_file(&config, file).await?;
     if *json {
-        let printed = output.json(&static_check::json(&outcome)?);
+        let printed = output.json(&static_check::outcome_to_json(&outcome)?);
         outcome?;
         return Ok(printed?);
     }
     Ok(output.lines(&commands::preview_lines(&outcome?, output))?)
 }
 
-fn bootstrap(cli: &Cli, sotw: bool, admin: Option<SocketAddr>) -> anyhow::Result<String> {
-    let config = resolve(cli)?;
+fn envoy_bootstrap_json(
+    cli: &Cli,
+    sotw: bool,
+    admin: Option<SocketAddr>,
+) -> anyhow::Result<String> {
+    let config = resolve_config(cli)?;
     let bootstrap = Bootstrap {
         node: config.node_name,
         cluster_name: config.cluster_name,
@@ -190,7 +194,7 @@ fn bootstrap(cli: &Cli, sotw: bool, admin: Option<SocketAddr>) -> anyhow::Result
 }
 
 /// Prints the error that ended a command, and returns its exit code.
-fn report(error: &anyhow::Error) -> Exit {
+fn report_error(error: &anyhow::Error) -> Exit {
     let Some(error) = error.downcast_ref::<Error>() else {
         print_error(&format!("{error:#}"));
         // Exit with 1, as Go Sidecar does.

@@ -4,7 +4,7 @@ use clap::CommandFactory as _;
 use config::{
     ValueOrigin,
     testing::{environment, resolve},
-    variables::COMMAND_ADDRESS,
+    variables::AGENT_ADDRESS_VARIABLE,
 };
 use haproxy_api::settings::{HaproxyApiFlags, Settings};
 use sidecar::command_line::Cli;
@@ -45,13 +45,13 @@ fn released_variables_are_read() {
     assert!(!agent_reads("SIDECAR_NO_SUCH_SETTING"));
     let defaults = companion_settings(&[]);
     assert!(defaults.is_some());
-    for name in release_fixtures::lines("variables") {
+    for name in release_fixtures::fixture_lines("variables") {
         let is_read = if name.starts_with("HAPROXY_API_") || name.starts_with("HAPROXYAPI_") {
             // `debug` differs from the default log level. For any other setting it also differs, or
             // is invalid.
             companion_settings(&[(&name, "debug")]) != defaults
         } else {
-            name == COMMAND_ADDRESS || agent_reads(&name)
+            name == AGENT_ADDRESS_VARIABLE || agent_reads(&name)
         };
         assert!(is_read, "{name}");
     }
@@ -60,7 +60,7 @@ fn released_variables_are_read() {
 #[test]
 fn released_commands_and_flags_exist() {
     let program = Cli::command();
-    for line in release_fixtures::lines("flags") {
+    for line in release_fixtures::fixture_lines("flags") {
         let needs_linux = matches!(
             line.split(' ').nth(1),
             Some("compose" | "deploy" | "proxy-worker" | "session")

@@ -17,7 +17,7 @@ use std::{
 
 use api::{
     api_tokens,
-    http::{Tls, TlsFiles},
+    http::{TlsFiles, TlsTerminator},
 };
 use config::{Config, Flags, LogFormat};
 use data_encoding::{BASE64, HEXLOWER};
@@ -255,10 +255,10 @@ async fn api_certificate_and_key(dir: &Path, errors: &mut Errors) {
         fs::write(&bad, content).unwrap();
         for (certificate, key) in [(&bad, &key), (&good, &bad)] {
             let (certificate, key) = (certificate.clone(), key.clone());
-            let (_tls, follower) = Tls::new();
+            let (_tls, follower) = TlsTerminator::new();
             let (_reloads_tx, reloads_rx) = watch::channel(0);
             let files = TlsFiles { certificate, key };
-            let following = follower.follow(files, reloads_rx);
+            let following = follower.watch_files(files, reloads_rx);
             errors.0 += &logged("API", following).await;
         }
     }
@@ -281,7 +281,7 @@ async fn gossip_keys(dir: &Path, errors: &mut Errors) {
         fs::write(dir.join("keys"), &content).unwrap();
         errors.add(key_file::load_file(&dir.join("keys")).await);
         fs::write(dir.join(state_files::KEYS_FILE), &content).unwrap();
-        errors.add(state_files::read(dir));
+        errors.add(state_files::read_stored_keys(dir));
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use memberlist::node::Node;
 use memberlist::wire::{
     Ack, IndirectPing, Message, Nack, NodeState, PacketBuilder, Ping, PushNode, PushPull, RawIp,
-    Source, Versions, encode_message,
+    ReplyAddress, Versions, encode_message,
 };
 
 use super::{super::CLUSTER, US};
@@ -182,7 +182,7 @@ fn versions(choice: u8) -> Versions {
         250.. => Versions([3, 5, 4, 0, 0, 0]),
         240.. => Versions([1, 5, 2, 2, 5, 5]),
         220.. => Versions([1, 2, 2, 0, 0, 0]),
-        _ => Versions::OURS,
+        _ => Versions::SUPPORTED,
     }
 }
 
@@ -211,7 +211,7 @@ fn message(template: &MessageTemplate, receiver: &Node) -> Vec<u8> {
         } => Message::Ping(Ping {
             seq_no: seq_no.into(),
             node: name(node),
-            source: source.map(|at| Source {
+            source: source.map(|at| ReplyAddress {
                 addr: raw_address(at, at),
                 port: 7946,
                 node: name(at),

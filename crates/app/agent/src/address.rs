@@ -11,7 +11,7 @@ use catalog::LocalHost;
 use cluster_state::status::ClusterStatus;
 use config::{
     Config,
-    advertise::{AddressSelector, no_address},
+    advertise::{AddressSelector, no_address_problem},
 };
 use net::{
     advertise::{AdvertisedAddress, SelectionRule},
@@ -24,14 +24,14 @@ use tracing::info;
 use super::Agent;
 
 /// Interval between checks of the network interfaces. One check takes about 50 µs.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const INTERFACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Builds the initial `LocalHost` (this host's addresses and tunnel mode) from the configuration.
-pub(super) fn local_host(config: &Config, advertised: IpAddr) -> LocalHost {
+pub(super) fn initial_local_host(config: &Config, advertised: IpAddr) -> LocalHost {
     LocalHost {
         address: Some(advertised),
         bind: Some(config.bind_ip),
-        inner: bridge_addresses(),
+        bridge_addresses: bridge_addresses(),
         is_private: config.gossip_security.is_private,
         ..LocalHost::default()
     }
@@ -50,7 +50,7 @@ fn bridge_addresses() -> BTreeSet<IpAddr> {
 
 /// Returns the socket address for gossip. IPv6 peers cannot reach a socket that is bound to IPv4
 /// only, so an advertised IPv6 address turns `0.0.0.0` into `::`.
-pub(super) fn gossip_bind(config: &Config, advertised: &AdvertisedAddress) -> SocketAddr {
+pub(super) fn gossip_bind_address(config: &Config, advertised: &AdvertisedAddress) -> SocketAddr {
     let bind = config.gossip_bind;
     let is_any_v4 = bind.ip() == IpAddr::from(Ipv4Addr::UNSPECIFIED);
     if is_any_v4 && advertised.ip.is_ipv6() {
@@ -81,8 +81,10 @@ impl Agent {
     ) {
         // The agent serves its own host at 127.0.0.1 until there is an address.
         let mut reporter = Reporter::default();
-        reporter
-            .set((advertised.rule == SelectionRule::Nothing).then(|| no_address().into_warning()));
+        reporter.set(
+            (advertised.rule == SelectionRule::Nothing)
+                .then(|| no_address_problem().into_warning()),
+        );
         let bound = gossip.local_addr();
         selector.is_v4_only = bound.is_ipv4();
         let (advertise_tx, status_tx) =
@@ -91,10 +93,10 @@ impl Agent {
         self.spawn(async move {
             let mut candidate = None;
             loop {
-                tokio::time::sleep(CHECK_INTERVAL).await;
+                tokio::time::sleep(INTERFACE_CHECK_INTERVAL).await;
                 host_tx.send_if_modified(|host| {
-                    let before = std::mem::replace(&mut host.inner, bridge_addresses());
-                    before != host.inner
+                    let before = std::mem::replace(&mut host.bridge_addresses, bridge_addresses());
+                    before != host.bridge_addresses
                 });
                 if selector.configured.is_some() {
                     continue;

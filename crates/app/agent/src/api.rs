@@ -11,8 +11,11 @@ use std::{
 
 use ::api::{
     api_tokens::{self, TokenSource, Tokens},
-    explain::Engine,
-    http::{self, Access, Api, EventLog, HostListCache, JoinRequest, MemberCommands, Role, Tls},
+    explain::DockerSettings,
+    http::{
+        self, AccessPolicy, Api, EventLog, HostListCache, JoinRequest, MemberCommands, Role,
+        TlsTerminator,
+    },
     local_status::LocalStatus,
     metrics::{Metrics, statsd},
 };
@@ -70,7 +73,7 @@ impl Agent {
         is_excluded_rx: watch::Receiver<bool>,
     ) -> watch::Receiver<Vec<&'static str>> {
         let (awaited_tx, awaited_rx) = watch::channel(views_rx.borrow().pending_steps.clone());
-        let publish = readiness::publish(
+        let publish = readiness::publish_pending_conditions(
             views_rx.clone(),
             is_following_rx,
             is_current_rx,
@@ -107,7 +110,7 @@ impl Agent {
     pub(super) fn start_api(&self, inputs: ApiInputs) {
         let config = &self.config;
         let status = LocalStatus {
-            problems: problem::current,
+            problems: problem::current_problems,
             sources_rx: self.statuses.sources_tx.subscribe(),
             checks_rx: self.statuses.checks_tx.subscribe(),
             listeners_rx: self.statuses.listeners_tx.subscribe(),
@@ -130,24 +133,24 @@ impl Agent {
         let api = Api {
             views_rx: inputs.views_rx,
             local: status,
-            envoy_v1: http::EnvoyV1 {
+            envoy_v1: http::EnvoyV1Settings {
                 bind: config.bind_ip,
                 use_hostnames: config.haproxy.use_hostnames,
-                entrance: self.api_entrance(),
+                entrance: self.api_loopback_alias(),
             },
             routing_tx: inputs.writer.routing_tx,
             history: inputs.history,
             traffic: inputs.traffic,
-            access: Arc::new(self.access()),
-            tls: self.start_tls(),
+            access: Arc::new(self.api_access_rules()),
+            tls: self.start_tls_reloader(),
             metrics: Arc::new(move || metrics.render()),
             ready_rx: inputs.ready_rx,
             event_log,
             hosts,
             proxy: inputs.plane,
-            engine: self.engine(),
+            engine: self.docker_access(),
             page: Arc::new(http::WebUi::load(config.api.page.as_deref())),
-            profiler: config.api.profiler.then(http::Profiler::default),
+            profiler: config.api.profiler.then(http::ProfilerLock::default),
             settings: config::print::settings_response(config).into(),
             encrypted: Arc::new(move || gossip.is_encrypting()),
             role: Role::Member(Box::new(MemberCommands {
@@ -171,13 +174,13 @@ impl Agent {
 
     /// Returns the settings with which the API reaches the Docker daemon, if Docker is a discovery
     /// source.
-    pub(super) fn engine(&self) -> Option<Engine> {
+    pub(super) fn docker_access(&self) -> Option<DockerSettings> {
         let config = &self.config;
         let has_engine = match &config.discovery {
             config::Discovery::Automatic => true,
             config::Discovery::Chosen(sources) => sources.contains(&discovery::SourceName::Docker),
         };
-        has_engine.then(|| Engine {
+        has_engine.then(|| DockerSettings {
             endpoint: config.docker.clone(),
             naming: config.docker_naming.clone(),
             resolver: self.resolver.clone(),
@@ -185,7 +188,7 @@ impl Agent {
     }
 
     /// Access rules of the API. They follow changes of the token file.
-    fn access(&self) -> Access {
+    fn api_access_rules(&self) -> AccessPolicy {
         let api = &self.config.api;
         let tokens_rx = match &api.tokens {
             TokenSource::None => None,
@@ -202,14 +205,14 @@ impl Agent {
         };
         // Reject API clients with public addresses only if `sidecar join` or `invite` has stored a
         // join line. Hosts configured through variables stay open, as scripts may rely on that.
-        Access::new(tokens_rx, api.token_reads, api.names.clone())
+        AccessPolicy::new(tokens_rx, api.token_reads, api.names.clone())
             .with_closed_to_public(self.config.has_stored_line)
     }
 
-    fn start_tls(&self) -> Option<Tls> {
+    fn start_tls_reloader(&self) -> Option<TlsTerminator> {
         let files = self.config.api.tls.clone()?;
-        let (tls, reloader) = Tls::new();
-        self.spawn(reloader.follow(files, self.reloads_tx.subscribe()));
+        let (tls, reloader) = TlsTerminator::new();
+        self.spawn(reloader.watch_files(files, self.reloads_tx.subscribe()));
         Some(tls)
     }
 
@@ -217,8 +220,8 @@ impl Agent {
     /// the port cannot be bound yet.
     fn start_http(&self, api: Api, api_logged: CancellationToken) {
         self.spawn(http::poll_status(api.clone()));
-        let (address, entrance) = (self.config.http_bind, self.api_entrance().address);
-        let page_url = page_url(address, self.advertised(), api.tls.is_some());
+        let (address, entrance) = (self.config.http_bind, self.api_loopback_alias().address);
+        let page_url = web_ui_url(address, self.advertised_ip(), api.tls.is_some());
         let shutdown = self.shutdown.clone();
         sys::task::spawn_tracked(&self.tasks, async move {
             let bound = shutdown.run_until_cancelled(bind_api(address, &api_logged));
@@ -251,7 +254,7 @@ impl Agent {
 
 /// Returns the web UI's URL. If the API is bound to all addresses, the URL uses the advertised one,
 /// provided that the API listens on it.
-fn page_url(bound: SocketAddr, advertised: IpAddr, is_encrypted: bool) -> String {
+fn web_ui_url(bound: SocketAddr, advertised: IpAddr, is_encrypted: bool) -> String {
     let ip = reachable_ip(bound.ip(), advertised);
     let scheme = if is_encrypted { "https" } else { "http" };
     format!("{scheme}://{}/", SocketAddr::new(ip, bound.port()))
@@ -265,7 +268,7 @@ async fn bind_api(address: SocketAddr, api_logged: &CancellationToken) -> TcpLis
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
             Err(error) if !api_logged.is_cancelled() => {
-                let explain = move || AgentPort::Api.problem(address, &error);
+                let explain = move || AgentPort::Api.bind_problem(address, &error);
                 reporter.set(sys::task::spawn_blocking(explain).await);
                 api_logged.cancel();
             }
@@ -283,7 +286,7 @@ mod tests {
     fn page_url_has_the_bound_address_or_else_the_advertised_one() {
         let url = |bound: &str, is_encrypted| {
             let advertised = "10.0.0.1".parse().unwrap();
-            page_url(bound.parse().unwrap(), advertised, is_encrypted)
+            web_ui_url(bound.parse().unwrap(), advertised, is_encrypted)
         };
         assert_eq!(url("0.0.0.0:7777", false), "http://10.0.0.1:7777/");
         assert_eq!(url("127.0.0.1:80", true), "https://127.0.0.1:80/");

@@ -1,5 +1,5 @@
 //! Rewrites the routes for the data planes (the proxies), so that routes and tunnels to this
-//! agent's API point to a [separate loopback address](net::api_entrance).
+//! agent's API point to a [separate loopback address](net::api_loopback_alias).
 //!
 //! The API trusts local clients more than remote ones. The separate address ensures that a client
 //! arriving through a proxy never looks local. DNS and API responses keep the announced address.
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::Agent;
 
 impl Agent {
-    pub(super) fn api_entrance(&self) -> ApiAlias {
+    pub(super) fn api_loopback_alias(&self) -> ApiAlias {
         ApiAlias::new(self.config.http_bind, self.config.gossip_bind.port())
     }
 
@@ -23,7 +23,7 @@ impl Agent {
         &self,
         views_rx: &watch::Receiver<Arc<View>>,
     ) -> watch::Receiver<Arc<View>> {
-        let (entrance, mut views_rx) = (self.api_entrance(), views_rx.clone());
+        let (entrance, mut views_rx) = (self.api_loopback_alias(), views_rx.clone());
         let first = View::empty(&self.config.node_name, &self.config.cluster_name);
         let (diverted_tx, diverted_rx) = watch::channel(Arc::new(first));
         self.spawn(async move {
@@ -72,7 +72,11 @@ fn divert_endpoints(
 ) {
     let is_api = |endpoint: &Endpoint| endpoint.tunnel.is_none() && is_api(endpoint.address);
     for (port, route) in &by_port.clone() {
-        if route.instances().chain(route.draining()).any(is_api) {
+        if route
+            .instances()
+            .chain(route.draining_endpoints())
+            .any(is_api)
+        {
             let mut route = Route::clone(route);
             let draining = route
                 .balancing

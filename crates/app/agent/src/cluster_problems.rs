@@ -19,7 +19,7 @@ impl Agent {
         let reader = ProblemReader::load(
             gossip.handle.clone(),
             views_rx.clone(),
-            self.engine(),
+            self.docker_access(),
             directory,
         );
         let reader = Arc::new(reader.await);

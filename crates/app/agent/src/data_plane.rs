@@ -11,7 +11,7 @@ use api::schema;
 use drivers::worker;
 use drivers::{
     envoy::{self, EnvoyPlane},
-    kinds::{BuiltinPorts, DataPlaneKind, Setup},
+    kinds::{BuiltinPorts, DataPlaneKind, DataPlaneSetup},
     takeover::{self, FallbackPlane, Takeover},
 };
 use keys::key_file::GossipKeys;
@@ -19,7 +19,7 @@ use net::{bind_address, connector::Dialer, http_client::HttpClient};
 use problem::Problem;
 use proxy::{
     builtin,
-    plane::{Plane, Planes, Predecessor},
+    plane::{Plane, PlaneRunner, PreviousProxy},
 };
 use routes::View;
 use tokio::sync::watch;
@@ -38,20 +38,20 @@ impl Agent {
         &self,
         views_rx: &watch::Receiver<Arc<View>>,
         state_directory: Option<&Path>,
-    ) -> (Planes, schema::Plane) {
-        let planes = Planes {
+    ) -> (PlaneRunner, schema::Plane) {
+        let planes = PlaneRunner {
             ports_released: CancellationToken::new(),
             leaving: self.leaving.clone(),
-            ..Planes::new(views_rx.clone(), self.shutdown.clone())
+            ..PlaneRunner::new(views_rx.clone(), self.shutdown.clone())
         };
         let kind = self.config.proxy;
         let mut others = planes.clone();
         if kind.builtin_ports() == BuiltinPorts::Fallback {
-            let (delayed, forward) = takeover::behind_fallback(&planes);
+            let (delayed, forward) = takeover::delay_routes_until_builtin_applies(&planes);
             others = delayed;
             self.spawn(forward);
         }
-        let (predecessor_tx, predecessor_rx) = watch::channel(Predecessor::Absent);
+        let (predecessor_tx, predecessor_rx) = watch::channel(PreviousProxy::Absent);
         let bind_ip = (kind != DataPlaneKind::None).then(|| self.start_planes(kind, &others));
         match bind_ip {
             Some(bind) => self.spawn(drivers::closed_ports::run(planes.clone(), bind)),
@@ -63,15 +63,15 @@ impl Agent {
             // the proxy, which may start later and reports them.
             let _ = std::fs::create_dir(directory);
         }
-        if self.has_builtin() {
-            self.start_builtin(
+        if self.needs_builtin_proxy() {
+            self.start_builtin_proxy(
                 bind_ip.unwrap_or(self.config.bind_ip),
                 stand_ins.clone(),
                 &planes,
                 predecessor_rx,
             );
         }
-        self.spawn(super::stand_ins::watch(
+        self.spawn(super::stand_ins::watch_local_faults(
             self.host_tx.subscribe(),
             planes.clone(),
         ));
@@ -95,12 +95,12 @@ impl Agent {
 
     /// Starts the data plane of this kind, except for the built-in proxy, and returns the address
     /// on which services are served.
-    fn start_planes(&self, kind: DataPlaneKind, planes: &Planes) -> IpAddr {
+    fn start_planes(&self, kind: DataPlaneKind, planes: &PlaneRunner) -> IpAddr {
         let config = &self.config;
         let of_envoy = (config.envoy.bind_ip).filter(|_| kind == DataPlaneKind::Envoy);
         let bind =
             self.choose_bind_address(of_envoy.unwrap_or(config.bind_ip), kind.display_name());
-        kind.start(Setup {
+        kind.start(DataPlaneSetup {
             planes,
             tasks: &self.tasks,
             bind,
@@ -118,17 +118,17 @@ impl Agent {
 
     /// Whether this host needs the built-in proxy. Even without a data plane, a host with gossip
     /// keys needs it to accept tunnels from other hosts.
-    fn has_builtin(&self) -> bool {
+    fn needs_builtin_proxy(&self) -> bool {
         self.config.proxy != DataPlaneKind::None
             || self.config.gossip_security.keys != GossipKeys::None
     }
 
-    fn start_builtin(
+    fn start_builtin_proxy(
         &self,
         bind: IpAddr,
         stand_in_directory: Option<PathBuf>,
-        planes: &Planes,
-        predecessor_rx: watch::Receiver<Predecessor>,
+        planes: &PlaneRunner,
+        predecessor_rx: watch::Receiver<PreviousProxy>,
     ) {
         let builtin = self.builtin_plane(bind, stand_in_directory);
         match self.config.proxy.builtin_ports() {
@@ -147,7 +147,7 @@ impl Agent {
 
     /// Starts the xDS server. It runs beside any other data plane and by default, as in Go Sidecar.
     /// `bind` is present if Envoy is the data plane.
-    fn start_xds(&self, planes: &Planes, bind: Option<IpAddr>) {
+    fn start_xds(&self, planes: &PlaneRunner, bind: Option<IpAddr>) {
         let config = &self.config.envoy;
         let settings = envoy::Settings {
             node: self.config.node_name.clone(),
@@ -161,7 +161,7 @@ impl Agent {
             sys::task::spawn_tracked(&self.tasks, planes.drive(EnvoyPlane::new(settings)));
         } else if bind.is_some() {
             let problem = Problem::failed("envoy", "xDS for Envoy is disabled");
-            self.report(
+            self.report_permanent_problem(
                 problem
                     .because("ENVOY_USE_GRPC_API is false")
                     .run("ENVOY_USE_GRPC_API=true"),
@@ -196,7 +196,7 @@ impl Agent {
                 log_level: config.log_level.to_string(),
                 log_format: config.log_format,
                 threads: config.proxy_threads,
-                open_files: sys::process::descriptors::limit(),
+                open_files: sys::process::descriptors::open_files_limit(),
                 can_steer: self.host_tx.borrow().can_steer,
                 can_detach: drivers::kernel::can_detach(),
                 follows_exclusions: true,
@@ -213,16 +213,16 @@ impl Agent {
     /// host until routing begins. Cancels `proxy_ready` once the new ones serve.
     fn start_handover(
         &self,
-        planes: Planes,
+        planes: PlaneRunner,
         bind: Option<IpAddr>,
-        predecessor_tx: watch::Sender<Predecessor>,
+        predecessor_tx: watch::Sender<PreviousProxy>,
     ) {
         let gossip_port = self.config.gossip_bind.port();
         let ready = self.proxy_ready.clone();
         #[cfg(target_os = "linux")]
         if let Some(rules) = takeover::LegacyRules::find(gossip_port) {
             let (views_rx, leaving) = (planes.views_rx.clone(), self.leaving.clone());
-            self.spawn(rules.retire(views_rx, ready.clone(), leaving));
+            self.spawn(rules.drain_and_remove(views_rx, ready.clone(), leaving));
         }
         let succession = Takeover {
             kind: self.config.proxy,
@@ -234,9 +234,9 @@ impl Agent {
             ready,
         };
         #[cfg(target_os = "linux")]
-        let predecessor = worker::find_predecessor(gossip_port, self.has_builtin());
+        let predecessor = worker::find_predecessor(gossip_port, self.needs_builtin_proxy());
         #[cfg(not(target_os = "linux"))]
-        let predecessor = std::future::ready(Predecessor::Absent);
+        let predecessor = std::future::ready(PreviousProxy::Absent);
         self.spawn(succession.run(predecessor));
     }
 
@@ -254,20 +254,20 @@ impl Agent {
             let remedy =
                 "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
             (
-                bind_address::loopback(wanted),
+                bind_address::loopback_of_same_family(wanted),
                 Some(problem.fix(remedy).run("")),
             )
         } else {
             bind_address::prepare_for_plane(wanted, plane)
         };
-        self.publish_bind(bind);
-        self.spawn(bind_address::maintain(bind, problem));
+        self.publish_bind_address(bind);
+        self.spawn(bind_address::keep_assigned(bind, problem));
         bind
     }
 
     /// Publishes the services' bind address and the interception methods available on it. The
     /// routes depend on both.
-    fn publish_bind(&self, bind: IpAddr) {
+    fn publish_bind_address(&self, bind: IpAddr) {
         self.host_tx.send_modify(|host| {
             host.bind = Some(bind);
             #[cfg(target_os = "linux")]

@@ -21,8 +21,8 @@ impl Agent {
         let address = config.bind?;
         let facts = ZoneSettings {
             ttl: config.ttl,
-            services: services.map(|ip| reachable_ip(ip, self.advertised())),
-            server: reachable_ip(address.ip(), self.advertised()),
+            services: services.map(|ip| reachable_ip(ip, self.advertised_ip())),
+            server: reachable_ip(address.ip(), self.advertised_ip()),
             is_private: self.config.gossip_security.is_private,
             one_machine: is_loopback(&self.chosen_address),
         };
@@ -44,7 +44,7 @@ impl Agent {
     #[cfg(target_os = "linux")]
     fn register_zone(&self, server: std::net::SocketAddr) {
         let ip = server.ip();
-        if ip.is_unspecified() || is_loopback(&ip) || ip == self.advertised() {
+        if ip.is_unspecified() || is_loopback(&ip) || ip == self.advertised_ip() {
             return;
         }
         if let Err(error) = net::linux::resolved_link::register("sidecar", server) {
@@ -54,7 +54,7 @@ impl Agent {
         sys::task::spawn_tracked(&self.tasks, async move {
             shutdown.cancelled().await;
             if leaving.is_cancelled() {
-                sys::task::blocking(net::linux::resolved_link::unregister).await;
+                sys::task::run_blocking_work(net::linux::resolved_link::unregister).await;
             }
         });
     }

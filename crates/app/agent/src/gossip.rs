@@ -17,7 +17,8 @@ use cluster_state::{
 };
 use config::advertise::AddressSelector;
 use keys::{
-    guest_connection::IncomingGuest, join::seed_key_exchange::SeedKeys, key_file, store::KeyStore,
+    guest_connection::IncomingGuest, join::seed_key_exchange::SeedKeyFetcher, key_file,
+    store::KeyStore,
 };
 use memberlist::StartError;
 use net::{advertise::AdvertisedAddress, agent_port::AgentPort};
@@ -69,33 +70,36 @@ impl Agent {
             .await?;
         let (connections_tx, connections_rx) = mpsc::channel(APP_CONNECTIONS_MAX);
         let started = self
-            .start_member(config, Arc::new(state), views_rx, connections_tx)
+            .start_gossip_node(config, Arc::new(state), views_rx, connections_tx)
             .await;
         let (handle, events_rx) = started.map_err(|error| match &error {
             StartError::Tcp { addr, source } | StartError::Udp { addr, source } => {
-                anyhow::Error::from(AgentPort::Gossip.problem(*addr, source))
+                anyhow::Error::from(AgentPort::Gossip.bind_problem(*addr, source))
             }
             StartError::Config(_) => error.into(),
         })?;
         startup_log::log_gossip(advertised, &handle);
-        let namesake = self.start_copy_test(&handle, &responder, stored).await;
+        let namesake = self.start_clone_check(&handle, &responder, stored).await;
         if namesake.is_copy {
             // Stay out of gossip even if members contact this clone, whose address may be among
             // their seeds.
             handle.set_detached(true).await;
         } else {
-            self.start_known_members(&handle, stored).await;
+            self.reconnect_known_members(&handle, stored).await;
         }
         let status_tx = &self.statuses.cluster_tx;
         let own = self.config.node_name.clone();
-        self.spawn(problems::report(own, status_tx.subscribe()));
+        self.spawn(problems::report_connectivity_problems(
+            own,
+            status_tx.subscribe(),
+        ));
         address::publish_address(status_tx, advertised, handle.local_addr().port());
         self.start_address_monitor(selector, handle.clone(), advertised);
-        let (unreached_tx, unreached_rx) = mpsc::channel(broken_paths::PEERS_MAX);
+        let (unreached_tx, unreached_rx) = mpsc::channel(broken_paths::TESTED_PEERS_MAX);
         let tester = reachability::query_handler(handle.clone(), unreached_tx, views_rx.clone());
         responder.add_handler(tester);
         feed.start(handle.clone());
-        self.spawn(broken_paths::watch(
+        self.spawn(broken_paths::watch_broken_paths(
             handle.clone(),
             unreached_rx,
             status_tx.clone(),
@@ -103,7 +107,7 @@ impl Agent {
         ));
         let (guests_tx, guests_rx) = mpsc::channel(APP_CONNECTIONS_MAX);
         if let Some(keys) = &keys {
-            self.start_keys(keys, &handle, &responder, connections_rx, guests_tx);
+            self.start_key_tasks(keys, &handle, &responder, connections_rx, guests_tx);
         }
         let gossip = Gossip {
             handle,
@@ -118,9 +122,9 @@ impl Agent {
 
     /// Tries to reconnect to the members that the previous agent process knew, and keeps the stored
     /// member list up to date.
-    async fn start_known_members(&self, handle: &memberlist::Handle, stored: &StoredState) {
+    async fn reconnect_known_members(&self, handle: &memberlist::Handle, stored: &StoredState) {
         if stored.members.is_same_host {
-            handle.add_lost(stored.members.lost()).await;
+            handle.add_lost_members(stored.members.lost_members()).await;
         }
         let (members, directory) = (stored.members.clone(), stored.directory.clone());
         sys::task::spawn_tracked(
@@ -137,10 +141,10 @@ impl Agent {
     ) -> anyhow::Result<memberlist::Config> {
         let config = &self.config;
         let security = &config.gossip_security;
-        let document = keys.and_then(|keys| Some(keys.store.as_ref()?.gossip_document()));
+        let document = keys.and_then(|keys| Some(keys.store.as_ref()?.effective_gossip_keys()));
         let keyring = match &document {
             Some(document) => Some(document.keyring()),
-            None => key_file::load(&security.keys).await?,
+            None => key_file::load_keyring(&security.keys).await?,
         };
         let tunnels = match security.is_private {
             true => TunnelMode::Required,
@@ -162,9 +166,9 @@ impl Agent {
         };
         Ok(memberlist::Config {
             cluster_name: config.cluster_name.clone(),
-            bind: address::gossip_bind(config, advertised),
+            bind: address::gossip_bind_address(config, advertised),
             meta: meta.encode()?,
-            membership: Some(member_meta::MEMBERSHIP),
+            membership: Some(member_meta::MEMBERSHIP_CODEC),
             outsiders: members.outsiders.clone(),
             lazy_push: Some(member_meta::is_agent),
             delegate_versions: config.delegate_versions,
@@ -214,7 +218,7 @@ impl Agent {
             view_rx: views_rx.clone(),
             advertise_rx: self.advertise_tx.subscribe(),
             commands_tx: commands_tx.clone(),
-            keys: keys.map(|keys| Box::new(SeedKeys(keys)) as Box<dyn KeyRenewal>),
+            keys: keys.map(|keys| Box::new(SeedKeyFetcher(keys)) as Box<dyn KeyRenewal>),
             is_current_tx,
         };
         self.spawn(follower.run());
@@ -237,7 +241,7 @@ impl Agent {
         let handle = gossip.clone();
         let joined = async move || {
             if !members.is_same_host && handle.members().len() <= 1 {
-                handle.add_lost(members.lost()).await;
+                handle.add_lost_members(members.lost_members()).await;
             }
             // Fails only after the registry has stopped, which ends the agent anyway.
             let _ = commands_tx.send(WriterCommand::Joined).await;
@@ -250,7 +254,7 @@ impl Agent {
             self.statuses.cluster_tx.clone(),
         );
         let joiner = match keys {
-            Some(keys) => joiner.with_key_renewal(Box::new(SeedKeys(keys))),
+            Some(keys) => joiner.with_key_renewal(Box::new(SeedKeyFetcher(keys))),
             None => joiner,
         };
         sys::task::spawn_tracked(&self.tasks, joiner.run(joined, self.shutdown.clone()));

@@ -14,7 +14,7 @@ use super::Agent;
 impl Agent {
     /// Starts the server for guests (non-member machines), if this agent has a join line and thus a
     /// key store.
-    pub(super) fn start_guests(
+    pub(super) fn start_guest_server(
         &self,
         keys: Option<Arc<KeyStore>>,
         gossip: &memberlist::Handle,

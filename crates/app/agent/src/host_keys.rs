@@ -26,7 +26,7 @@ use keys::{
     trust::Trust,
 };
 use memberlist::{AppConnection, Handle};
-use sys::{files::state_file::StateDirectory, task::blocking};
+use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tokio::{
     sync::{mpsc, watch},
     time::timeout,
@@ -36,7 +36,7 @@ use super::Agent;
 
 /// Interval between checks for guests whose invitation has expired. The proxy rejects such guests
 /// by itself, but keeps their tunnel targets until this check.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+const GUEST_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The keys of a host that has a gossip key.
 pub(super) struct HostKeys {
@@ -56,14 +56,15 @@ impl Agent {
         if self.config.gossip_security.keys == GossipKeys::None {
             if self.config.seeds.is_empty()
                 && let Some(problem) =
-                    blocking(move || problems::lost_join_line_problem(directory.path()?)).await
+                    run_blocking_work(move || problems::lost_join_line_problem(directory.path()?))
+                        .await
             {
-                self.report(problem);
+                self.report_permanent_problem(problem);
             }
             return Ok(None);
         }
-        let (config, ip) = (self.config.clone(), self.advertised());
-        let opened = blocking(move || -> std::io::Result<(HostKeys, TunnelKey)> {
+        let (config, ip) = (self.config.clone(), self.advertised_ip());
+        let opened = run_blocking_work(move || -> std::io::Result<(HostKeys, TunnelKey)> {
             let host = host_settings(&config, ip);
             let GossipKeys::Token(token) = &config.gossip_security.keys else {
                 let (own, seed) = load_identity(&directory, host)?;
@@ -92,7 +93,7 @@ impl Agent {
         self.spawn(async move {
             // The loop ends when the key store, which owns the sender, is dropped.
             while !matches!(
-                timeout(EXPIRY_INTERVAL, trust_rx.changed()).await,
+                timeout(GUEST_EXPIRY_CHECK_INTERVAL, trust_rx.changed()).await,
                 Ok(Err(_))
             ) {
                 publish_trust(&trust_rx.borrow_and_update(), &host_tx);
@@ -101,7 +102,7 @@ impl Agent {
     }
 
     /// Watches for key changes, and responds to other agents' requests about the keys.
-    pub(super) fn start_keys(
+    pub(super) fn start_key_tasks(
         &self,
         keys: &HostKeys,
         gossip: &Handle,
@@ -109,15 +110,15 @@ impl Agent {
         connections_rx: mpsc::Receiver<AppConnection>,
         guests_tx: mpsc::Sender<IncomingGuest>,
     ) {
-        self.spawn(problems::report_shared_pair(
+        self.spawn(problems::report_duplicate_host_key(
             keys.own.name.clone(),
             gossip.clone(),
         ));
-        if let Some((store, line)) = keys.store.as_ref().zip(self.config.line_source()) {
-            store.attach(gossip.clone());
+        if let Some((store, line)) = keys.store.as_ref().zip(self.config.join_line_source()) {
+            store.attach_gossip(gossip.clone());
             compat::serve(responder, store.clone());
             self.spawn(KeyServer::Store(store.clone(), guests_tx).serve(connections_rx));
-            self.spawn(problems::report(store.clone(), line));
+            self.spawn(problems::report_key_problems(store.clone(), line));
             self.spawn(background_sync::run(store.clone(), gossip.clone()));
             return;
         }
@@ -125,7 +126,8 @@ impl Agent {
         self.spawn(problems::report_manual_keys(gossip.clone()));
         compat::serve_manual_keys(responder, gossip.clone());
         if let GossipKeys::File(path) = &self.config.gossip_security.keys {
-            let follow = key_file::follow(path.clone(), gossip.clone(), self.shutdown.clone());
+            let follow =
+                key_file::watch_key_file(path.clone(), gossip.clone(), self.shutdown.clone());
             sys::task::spawn_tracked(&self.tasks, follow);
         }
     }

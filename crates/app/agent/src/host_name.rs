@@ -5,19 +5,19 @@ use std::time::Duration;
 use config::Config;
 use tracing::info;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const HOSTNAME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Host names that mean "no name set", as after the loss of a DHCP lease.
-const PLACEHOLDERS: [&str; 3] = ["localhost", "localhost.localdomain", "(none)"];
+const PLACEHOLDER_HOSTNAMES: [&str; 3] = ["localhost", "localhost.localdomain", "(none)"];
 
 /// Waits until a changed host name yields a valid configuration whose node name differs from
 /// `name`, and returns that configuration.
 pub(super) async fn wait_for_rename(name: String, resolve: impl Fn() -> Option<Config>) -> Config {
     let mut seen = name.clone();
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(HOSTNAME_CHECK_INTERVAL).await;
         let before = std::mem::replace(&mut seen, sys::hostname());
         if seen != before
-            && !PLACEHOLDERS.contains(&seen.as_str())
+            && !PLACEHOLDER_HOSTNAMES.contains(&seen.as_str())
             && let Some(config) = resolve().filter(|config| config.node_name != name)
         {
             info!(

@@ -19,7 +19,7 @@ use problem::Problem;
 
 /// Locks the port until the returned socket is dropped; `None` if the system refuses abstract
 /// sockets. The socket carries no data.
-pub(super) fn lock(gossip: SocketAddr) -> Result<Option<UnixDatagram>, Problem> {
+pub(super) fn lock_gossip_port(gossip: SocketAddr) -> Result<Option<UnixDatagram>, Problem> {
     let name = format!("sidecar-agent-{}", gossip.port());
     let socket = net::SocketAddr::from_abstract_name(name)
         .and_then(|address| UnixDatagram::bind_addr(&address));
@@ -28,7 +28,9 @@ pub(super) fn lock(gossip: SocketAddr) -> Result<Option<UnixDatagram>, Problem> 
             // The other agent may have any address.
             let anywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, gossip.port()));
             let port = AgentPort::Gossip;
-            let owner = port.owner(gossip).or_else(|| port.owner(anywhere));
+            let owner = port
+                .find_owner(gossip)
+                .or_else(|| port.find_owner(anywhere));
             let is_visible = owner.is_some();
             let mut problem = port.in_use_problem(gossip, owner);
             problem

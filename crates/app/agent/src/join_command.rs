@@ -17,7 +17,7 @@ use cluster_state::{
     join::{
         is_own_address,
         known_members::KnownMembers,
-        resolve,
+        resolve_seeds,
         seeds::{JoinLineSource, Seed, Seeds},
     },
     member_meta,
@@ -25,13 +25,13 @@ use cluster_state::{
 use config::{AgentFlags, Config, ResolvePurpose, advertise::advertise_address, seeds_of};
 use keys::{
     commands::JoinLineChange,
-    join::trial_join::{Admission, Candidate},
+    join::trial_join::{Admission, JoinCandidate},
     key_file::GossipKeys,
     store::{
         KeyStore,
-        join_line_file::{self, LINE_FILE},
-        startup::StoredCluster,
-        state_files::{self, FirstKeyError, KEYS_FILE},
+        join_line_file::{self, JOIN_LINE_FILE_NAME},
+        startup::StoredKeysMatch,
+        state_files::{self, KEYS_FILE, NewClusterKeyError},
     },
     token::JoinToken,
 };
@@ -39,7 +39,7 @@ use memberlist::{Handle, Subnet};
 use net::bind_address;
 use problem::Problem;
 use sys::{
-    files::state_file::StateDirectory, process::signals::StopMode, task::blocking,
+    files::state_file::StateDirectory, process::signals::StopMode, task::run_blocking_work,
     text::format_list_up_to,
 };
 use tokio::sync::mpsc;
@@ -48,9 +48,9 @@ use tracing::info;
 use super::{Agent, host_keys::host_settings};
 
 /// The `part` (component name) of the problems that this module reports.
-const PART: &str = "join";
+const PROBLEM_COMPONENT: &str = "join";
 /// Maximum number of hosts that a message names.
-const NAMED_MAX: usize = 4;
+const HOSTS_IN_MESSAGE_MAX: usize = 4;
 
 /// Receives join requests and handles one at a time.
 pub(super) struct JoinCommands {
@@ -106,8 +106,8 @@ impl JoinCommands {
         }) = self.requests_rx.recv().await
         {
             let decision = tokio::select! {
-                decision = self.decide(agent, flags, order) => decision,
-                () = reply_tx.closed() => Err(Problem::failed(PART, "the command was interrupted")),
+                decision = self.evaluate_join_request(agent, flags, order) => decision,
+                () = reply_tx.closed() => Err(Problem::failed(PROBLEM_COMPONENT, "the command was interrupted")),
             };
             let outcome = async { self.apply_decision(decision?).await }.await;
             let (reply, new_line) = match outcome {
@@ -118,25 +118,25 @@ impl JoinCommands {
             let _ = reply_tx.send(reply);
             if let Some(new_line) = new_line {
                 info!(
-                    "this host has a new join line in {LINE_FILE}; restarting the agent to use \
+                    "this host has a new join line in {JOIN_LINE_FILE_NAME}; restarting the agent to use \
                  it"
                 );
                 self.requests_rx.close();
                 return new_line;
             }
-            self.set_moving(false);
+            self.set_switching_cluster(false);
         }
         std::future::pending().await
     }
 
     /// Prepares the state directory for the new line, once the agent has stopped writing to it.
-    pub(super) async fn finish(self, new_line: &PendingJoinLine) {
+    pub(super) async fn prepare_state_directory(self, new_line: &PendingJoinLine) {
         if new_line.stop == StopMode::Leave {
-            blocking(move || KnownMembers::forget(&self.directory)).await;
+            run_blocking_work(move || KnownMembers::delete_file(&self.directory)).await;
         }
     }
 
-    async fn decide(
+    async fn evaluate_join_request(
         &self,
         agent: &Agent,
         flags: &AgentFlags,
@@ -146,7 +146,7 @@ impl JoinCommands {
             None => self.begin_cluster(agent, flags, order.address).await,
             Some(Ok(token)) => self.join(agent, flags, token, order.may_leave).await,
             Some(Err(error)) => {
-                Err(Problem::failed(PART, "the join line is not valid").because(error))
+                Err(Problem::failed(PROBLEM_COMPONENT, "the join line is not valid").because(error))
             }
         }
     }
@@ -168,7 +168,7 @@ impl JoinCommands {
         let directory = self.directory.clone();
         let write =
             move || join_line_file::write(directory.path().ok_or(io::ErrorKind::NotFound)?, &token);
-        blocking(write)
+        run_blocking_work(write)
             .await
             .map_err(|error| store_failure_problem(self.directory.path(), &error))?;
         let joined = Joined {
@@ -191,7 +191,7 @@ impl JoinCommands {
         // its own seed advertises that address. It needs no other seed, as it remembers the hosts
         // that join it.
         let address =
-            address.filter(|ip| *ip != agent.advertised() && bind_address::is_present(*ip));
+            address.filter(|ip| *ip != agent.advertised_ip() && bind_address::is_present(*ip));
         let seeds = Vec::from_iter(address.map(|ip| SocketAddr::new(ip, port).to_string()));
         let token = match &config.gossip_security.keys {
             GossipKeys::None => self.new_cluster_token(agent).await?,
@@ -203,7 +203,10 @@ impl JoinCommands {
             _ => return Ok(JoinDecision::Keep),
         };
         let token = JoinToken { seeds, ..token };
-        let (config, stop) = (config_with(agent, flags, &token)?, StopMode::Leave);
+        let (config, stop) = (
+            config_with_join_line(agent, flags, &token)?,
+            StopMode::Leave,
+        );
         Ok(JoinDecision::Take(
             token,
             Box::new(PendingJoinLine { config, stop }),
@@ -213,7 +216,7 @@ impl JoinCommands {
 
     /// Whether `invite` has stored this line, and no other host has joined since.
     async fn is_founder_alone(&self, agent: &Agent, token: &JoinToken) -> bool {
-        agent.config.line_source() == Some(JoinLineSource::Stored)
+        agent.config.join_line_source() == Some(JoinLineSource::Stored)
             && !token.is_invitation
             && self.known_peers(agent).await.is_empty()
     }
@@ -222,29 +225,31 @@ impl JoinCommands {
     /// the host has peers or seeds, since a new key would cut it off from them.
     async fn new_cluster_token(&self, agent: &Agent) -> Result<JoinToken, Problem> {
         let config = &agent.config;
-        let (seeds, unresolved) = resolve(&config.join_settings(), &agent.resolver).await;
+        let (seeds, unresolved) = resolve_seeds(&config.join_settings(), &agent.resolver).await;
         let seeds = seeds
             .into_iter()
-            .filter(|(address, _)| !self.is_own(agent, *address));
+            .filter(|(address, _)| !self.is_this_host(agent, *address));
         let seeds = seeds.map(|(_, seed)| seed).chain(unresolved.into_keys());
         let mut others = self.known_peers(agent).await;
         if others.is_empty() {
             others.extend(seeds.map(|seed| seed.to_string()));
         }
         if !others.is_empty() {
-            let others = format_list_up_to(others, NAMED_MAX);
-            return Err(Problem::failed(PART, "this agent has no join line")
-                .because(format!(
-                    "it is in a cluster with {others} in plain text, and a \
+            let others = format_list_up_to(others, HOSTS_IN_MESSAGE_MAX);
+            return Err(
+                Problem::failed(PROBLEM_COMPONENT, "this agent has no join line")
+                    .because(format!(
+                        "it is in a cluster with {others} in plain text, and a \
                      new key would disconnect it from them"
-                ))
-                .fix(
-                    "encrypt the existing cluster first: run `sidecar join-token`, and follow \
+                    ))
+                    .fix(
+                        "encrypt the existing cluster first: run `sidecar join-token`, and follow \
                  its instructions",
-                ));
+                    ),
+            );
         }
         let (directory, name) = (self.directory.clone(), config.node_name.clone());
-        let key = blocking(move || state_files::first_key(&directory, &name)).await;
+        let key = run_blocking_work(move || state_files::new_cluster_key(&directory, &name)).await;
         Ok(JoinToken {
             key: key.map_err(|error| first_key_problem(self.directory.path(), error))?,
             is_invitation: false,
@@ -262,10 +267,10 @@ impl JoinCommands {
         token: JoinToken,
         may_leave: bool,
     ) -> Result<JoinDecision, Problem> {
-        let config = config_with(agent, flags, &token)?;
-        let candidate = self.candidate(agent, &token, &config).await?;
+        let config = config_with_join_line(agent, flags, &token)?;
+        let candidate = self.prepare_join_candidate(agent, &token, &config).await?;
         let hosts = JoinLineHosts::resolve(agent, &token, &config, &self.gossip).await;
-        let has_its_keys = candidate.cluster == StoredCluster::Same && !candidate.is_expelled();
+        let has_its_keys = candidate.cluster == StoredKeysMatch::Same && !candidate.is_expelled();
         let uses_its_keys = has_its_keys
             && self
                 .keys
@@ -283,7 +288,7 @@ impl JoinCommands {
         {
             return Ok(JoinDecision::Keep);
         }
-        if config.line_source() != Some(JoinLineSource::Stored) {
+        if config.join_line_source() != Some(JoinLineSource::Stored) {
             return Err(key_in_settings_problem(&agent.config));
         }
         let converts_plain_text =
@@ -300,7 +305,7 @@ impl JoinCommands {
         if !may_leave && !returns_to_its_cluster {
             self.require_no_peers(agent).await?;
         }
-        self.set_moving(true);
+        self.set_switching_cluster(true);
         let admission = match is_own_line {
             true => None,
             false => Some(
@@ -317,34 +322,36 @@ impl JoinCommands {
         ))
     }
 
-    async fn candidate(
+    async fn prepare_join_candidate(
         &self,
         agent: &Agent,
         token: &JoinToken,
         next: &Config,
-    ) -> Result<Candidate, Problem> {
+    ) -> Result<JoinCandidate, Problem> {
         let (directory, gossip) = (self.directory.clone(), self.gossip.clone());
         // On a host with several networks, the seeds decide the address.
-        let ip = advertise_address(next).unwrap_or_else(|_| agent.advertised());
+        let ip = advertise_address(next).unwrap_or_else(|_| agent.advertised_ip());
         let (token, next) = (token.clone(), next.clone());
-        let prepare = move || Candidate::new(&directory, &token, host_settings(&next, ip), gossip);
-        let candidate = blocking(prepare).await;
-        candidate
-            .map_err(|error| Problem::failed(PART, "cannot generate a key pair").because(error))
+        let prepare =
+            move || JoinCandidate::new(&directory, &token, host_settings(&next, ip), gossip);
+        let candidate = run_blocking_work(prepare).await;
+        candidate.map_err(|error| {
+            Problem::failed(PROBLEM_COMPONENT, "cannot generate a key pair").because(error)
+        })
     }
 
     fn has_live_peers(&self) -> bool {
         self.gossip.members().len() > 1
     }
 
-    fn set_moving(&self, is_moving: bool) {
+    fn set_switching_cluster(&self, is_moving: bool) {
         if let Some(keys) = &self.keys {
             keys.set_switching_cluster(is_moving);
         }
     }
 
-    fn is_own(&self, agent: &Agent, address: SocketAddr) -> bool {
-        is_own_address(address, agent.advertised(), self.gossip.local_addr())
+    fn is_this_host(&self, agent: &Agent, address: SocketAddr) -> bool {
+        is_own_address(address, agent.advertised_ip(), self.gossip.local_addr())
     }
 
     /// Returns the names of the other hosts of this host's cluster, including those that are down
@@ -373,9 +380,9 @@ impl JoinCommands {
         }
         let what = format!(
             "this host is in a cluster with {}",
-            format_list_up_to(peers, NAMED_MAX)
+            format_list_up_to(peers, HOSTS_IN_MESSAGE_MAX)
         );
-        let problem = Problem::failed(PART, what)
+        let problem = Problem::failed(PROBLEM_COMPONENT, what)
             .because("the join line lists no live member of that cluster");
         Err(problem.fix(
             "to leave that cluster, use --force; to add the other host to it \
@@ -401,10 +408,10 @@ impl JoinLineHosts {
             list: seeds_of(token),
             ..config.join_settings()
         };
-        let (all, unresolved) = resolve(&seeds, &agent.resolver).await;
+        let (all, unresolved) = resolve_seeds(&seeds, &agent.resolver).await;
         let mut addresses = all.clone();
         addresses.retain(|address, _| {
-            !is_own_address(*address, agent.advertised(), gossip.local_addr())
+            !is_own_address(*address, agent.advertised_ip(), gossip.local_addr())
         });
         let (mut has_this_host, mut has_peer) = (addresses.len() < all.len(), false);
         let inviter = token
@@ -430,7 +437,7 @@ impl JoinLineHosts {
     /// host accepts gossip.
     async fn request_admission(
         &self,
-        candidate: &Candidate,
+        candidate: &JoinCandidate,
         allowed: &[Subnet],
     ) -> Result<Admission, Problem> {
         let is_allowed = |address: &SocketAddr| {
@@ -443,7 +450,7 @@ impl JoinLineHosts {
                 "SIDECAR_GOSSIP_ALLOW on this host does not allow {}",
                 first.ip()
             );
-            return Err(Problem::failed(PART, what)
+            return Err(Problem::failed(PROBLEM_COMPONENT, what)
                 .fix("add that cluster's network to SIDECAR_GOSSIP_ALLOW, and restart the agent"));
         }
         let mut in_order = Vec::new();
@@ -455,7 +462,7 @@ impl JoinLineHosts {
             Ok(admission) => Ok(admission),
             Err(Some((address, error))) => Err(self.seeds.problem(&self.addresses[&address], error.kind, error.reason)),
             Err(None) => Err(self.unresolved.clone().unwrap_or_else(|| {
-                Problem::failed(PART, "the join line lists no other host")
+                Problem::failed(PROBLEM_COMPONENT, "the join line lists no other host")
                     .because("it was created on a machine with this host's address, but this host does not have its key")
                     .fix("run this on a member, and use the join line that it prints")
                     .run("sudo sidecar invite")
@@ -465,15 +472,22 @@ impl JoinLineHosts {
 }
 
 /// Returns the configuration with which the agent starts once it has stored this line.
-fn config_with(agent: &Agent, flags: &AgentFlags, token: &JoinToken) -> Result<Config, Problem> {
+fn config_with_join_line(
+    agent: &Agent,
+    flags: &AgentFlags,
+    token: &JoinToken,
+) -> Result<Config, Problem> {
     let directories = &agent.config.user_directories;
-    let config = flags.resolve_with_line(ResolvePurpose::Agent, directories, &|_| {
+    let config = flags.resolve_with_join_line(ResolvePurpose::Agent, directories, &|_| {
         Ok(Some(token.clone()))
     });
     config.map_err(|errors| {
         let errors = Vec::from_iter(errors.iter().map(ToString::to_string));
-        Problem::failed(PART, "the agent's settings conflict with the join line")
-            .because(errors.join("; "))
+        Problem::failed(
+            PROBLEM_COMPONENT,
+            "the agent's settings conflict with the join line",
+        )
+        .because(errors.join("; "))
     })
 }
 
@@ -484,7 +498,7 @@ fn key_in_settings_problem(config: &Config) -> Problem {
         GossipKeys::Token(_) | GossipKeys::None => "SIDECAR_JOIN",
     };
     Problem::failed(
-        PART,
+        PROBLEM_COMPONENT,
         format!("the agent's settings have {variable}, which takes precedence over `sidecar join`"),
     )
     .fix(
@@ -493,11 +507,11 @@ fn key_in_settings_problem(config: &Config) -> Problem {
     )
 }
 
-fn first_key_problem(directory: Option<&Path>, error: FirstKeyError) -> Problem {
+fn first_key_problem(directory: Option<&Path>, error: NewClusterKeyError) -> Problem {
     match error {
-        FirstKeyError::Failed(error) => store_failure_problem(directory, &error),
-        in_use @ FirstKeyError::InUse(_) => Problem::failed(
-            PART,
+        NewClusterKeyError::Failed(error) => store_failure_problem(directory, &error),
+        in_use @ NewClusterKeyError::InUse(_) => Problem::failed(
+            PROBLEM_COMPONENT,
             "this agent runs without its join line",
         )
         .because(in_use)
@@ -510,7 +524,7 @@ fn first_key_problem(directory: Option<&Path>, error: FirstKeyError) -> Problem 
 
 fn store_failure_problem(directory: Option<&Path>, error: &io::Error) -> Problem {
     let Some(directory) = directory else {
-        return Problem::failed(PART, "cannot store the join line")
+        return Problem::failed(PROBLEM_COMPONENT, "cannot store the join line")
             .fix("set SIDECAR_STATE_DIR to a writable directory, and restart the agent");
     };
     let remedy = match error.kind() {
@@ -519,7 +533,7 @@ fn store_failure_problem(directory: Option<&Path>, error: &io::Error) -> Problem
     };
     let path = directory.display();
     let what = format!("cannot store the join line in SIDECAR_STATE_DIR {path}");
-    Problem::failed(PART, what)
+    Problem::failed(PROBLEM_COMPONENT, what)
         .because(error)
         .fix(format!("{remedy}, and run the command again"))
 }

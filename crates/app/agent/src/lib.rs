@@ -42,7 +42,7 @@ use std::{
     time::Duration,
 };
 
-use ::api::{http::CHANGES_MAX, webhooks::ListenerStatus};
+use ::api::{http::RETAINED_CHANGES_MAX, webhooks::ListenerStatus};
 use catalog::LocalHost;
 use cluster_state::{status::ClusterStatus, writer::WriterCommand};
 use config::{AgentFlags, Config, ResolvePurpose, advertise::AddressSelector};
@@ -72,7 +72,7 @@ use self::{api::ApiInputs, join_command::JoinCommands};
 /// Timeout for announcing to peers that this host leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for stopping all tasks afterwards; longer than the drain deadline of the proxy.
-const STOP_TIMEOUT: Duration = Duration::from_secs(7);
+const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// State that all components share, and the means to stop them.
 struct Agent {
@@ -88,7 +88,7 @@ struct Agent {
     /// that all hosts share one machine.
     chosen_address: IpAddr,
     resolver: Resolver,
-    statuses: Statuses,
+    statuses: ComponentStatuses,
     /// Incremented by each reload request (SIGHUP).
     reloads_tx: watch::Sender<u64>,
     tasks: TaskTracker,
@@ -107,7 +107,7 @@ struct Agent {
 
 /// Status of each component, for `/api/v2/local` and the metrics.
 #[derive(Debug, Default)]
-struct Statuses {
+struct ComponentStatuses {
     sources_tx: watch::Sender<Sources>,
     checks_tx: watch::Sender<Checks>,
     listeners_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
@@ -153,10 +153,14 @@ async fn run_member(
     // This lock is taken first and released last, so an agent never finds its directories locked by
     // its predecessor.
     #[cfg(target_os = "linux")]
-    let _instance_lock = instance_lock::lock(config.gossip_bind)?;
+    let _instance_lock = instance_lock::lock_gossip_port(config.gossip_bind)?;
     let (config, _directory_locks) = stored_state::lock_user_directories(config, flags)?;
     let directories = config.user_directories.clone();
-    let resolve = || flags.resolve_in(ResolvePurpose::Agent, &directories).ok();
+    let resolve = || {
+        flags
+            .resolve_with_directories(ResolvePurpose::Agent, &directories)
+            .ok()
+    };
     let renamed = host_name::wait_for_rename(config.node_name.clone(), resolve);
     raise_descriptor_limit();
     let mut reporter = Reporter::default();
@@ -168,7 +172,7 @@ async fn run_member(
     let advertised = selector.choose(None).await;
     let agent = Agent {
         advertise_tx: watch::channel(advertised.ip).0,
-        host_tx: watch::Sender::new(address::local_host(&config, advertised.ip)),
+        host_tx: watch::Sender::new(address::initial_local_host(&config, advertised.ip)),
         jobs_tx: watch::Sender::default(),
         chosen_address: match advertised.rule {
             SelectionRule::Nothing => Ipv4Addr::UNSPECIFIED.into(),
@@ -177,7 +181,7 @@ async fn run_member(
         config,
         version,
         resolver,
-        statuses: Statuses::default(),
+        statuses: ComponentStatuses::default(),
         reloads_tx: signals.reloads_tx.clone(),
         tasks: TaskTracker::new(),
         gossip_tasks: TaskTracker::new(),
@@ -209,7 +213,7 @@ async fn run_member(
         }
         new_line = join_commands.wait_for_new_line(&agent, flags) => {
             agent.stop(new_line.stop, running).await;
-            join_commands.finish(&new_line).await;
+            join_commands.prepare_state_directory(&new_line).await;
             return Ok(Some(new_line.config));
         }
     };
@@ -260,8 +264,8 @@ impl Agent {
         let source_events_rx = self.start_discovery(&sources);
         let (local_rx, listeners_rx) = self.start_health(source_events_rx);
         let handle = gossip.handle.clone();
-        let changes = SharedJournal::new(Journal::new(CHANGES_MAX));
-        let members = SharedJournal::new(Journal::new(CHANGES_MAX));
+        let changes = SharedJournal::new(Journal::new(RETAINED_CHANGES_MAX));
+        let members = SharedJournal::new(Journal::new(RETAINED_CHANGES_MAX));
         let directory = stored.directory.clone();
         let history = self
             .start_history(directory, &gossip, &changes, &members, &views_rx)
@@ -291,7 +295,7 @@ impl Agent {
             self.start_reachability_probes(&handle, &views_rx, &commands_tx, keys.clone())
         };
         let catalog = (views_rx.clone(), is_current_rx.clone());
-        self.start_guests(keys.clone(), &handle, guests_rx, catalog, &traffic.own);
+        self.start_guest_server(keys.clone(), &handle, guests_rx, catalog, &traffic.own);
         let (join_state_rx, is_excluded_rx) = self.start_join_state(&handle, keys.clone());
         let ready_rx =
             self.start_readiness(&views_rx, is_following_rx, is_current_rx, is_excluded_rx);
@@ -355,7 +359,7 @@ impl Agent {
     }
 
     /// Reports a problem that lasts as long as the agent.
-    fn report(&self, problem: Problem) {
+    fn report_permanent_problem(&self, problem: Problem) {
         self.spawn(async move {
             let mut reporter = Reporter::default();
             reporter.set([problem]);
@@ -364,7 +368,7 @@ impl Agent {
     }
 
     /// Returns the address that this host advertises now.
-    fn advertised(&self) -> IpAddr {
+    fn advertised_ip(&self) -> IpAddr {
         *self.advertise_tx.borrow()
     }
 
@@ -398,7 +402,7 @@ impl Agent {
     async fn stop_tasks(&self) {
         self.shutdown.cancel();
         self.tasks.close();
-        if tokio::time::timeout(STOP_TIMEOUT, self.tasks.wait())
+        if tokio::time::timeout(TASK_STOP_TIMEOUT, self.tasks.wait())
             .await
             .is_err()
         {

@@ -7,7 +7,7 @@ use cluster_state::locks::{Grantor, HolderRequest, LockHolder};
 #[cfg(target_os = "linux")]
 use discovery::docker::stand_in_callers::StandInCallers;
 use routes::View;
-use sys::{files::state_file::StateDirectory, task::blocking};
+use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tokio::sync::{mpsc, watch};
 
 use super::{Agent, gossip::Gossip};
@@ -16,7 +16,7 @@ use super::{Agent, gossip::Gossip};
 mod socket;
 
 /// Capacity of the queue of requests. Lock containers wait while it is full.
-const QUEUE_DEPTH: usize = 256;
+const LOCK_REQUEST_QUEUE_DEPTH: usize = 256;
 
 impl Agent {
     /// Starts the lock tasks, and returns the sender for lock requests.
@@ -27,18 +27,21 @@ impl Agent {
         views_rx: &watch::Receiver<Arc<View>>,
     ) -> mpsc::Sender<HolderRequest> {
         let stored = directory.clone();
-        let own = blocking(move || Grantor::load(stored)).await;
+        let own = run_blocking_work(move || Grantor::load(stored)).await;
         let answering = own.clone();
         let answer = move |question| answering.respond(&question);
         gossip.responder.add_handler(answer);
-        self.spawn(own.clone().expire(gossip.handle.clone(), views_rx.clone()));
+        self.spawn(
+            own.clone()
+                .run_lock_expiry(gossip.handle.clone(), views_rx.clone()),
+        );
         let holder = LockHolder {
             gossip: gossip.handle.clone(),
             own,
             views_rx: views_rx.clone(),
             jobs_rx: self.jobs_tx.subscribe(),
         };
-        let (requests_tx, requests_rx) = mpsc::channel(QUEUE_DEPTH);
+        let (requests_tx, requests_rx) = mpsc::channel(LOCK_REQUEST_QUEUE_DEPTH);
         self.spawn(holder.run(requests_rx));
         #[cfg(target_os = "linux")]
         if let Some(path) = directory.path() {

@@ -18,7 +18,7 @@ use super::{Agent, stored_state::StoredState};
 impl Agent {
     /// Returns whether this machine is a clone, as far as that is known before joining, and
     /// responds to the same query from other hosts.
-    pub(super) async fn start_copy_test(
+    pub(super) async fn start_clone_check(
         &self,
         gossip: &Handle,
         responder: &QueryResponder,
@@ -26,38 +26,41 @@ impl Agent {
     ) -> MachineCopyQuery {
         let mut own = MachineCopyQuery {
             name: self.config.node_name.clone(),
-            address: self.advertised(),
+            address: self.advertised_ip(),
             is_copy: stored.homes.origin.is_copy,
         };
-        if let Some(former) = former_address(gossip, stored).filter(|_| !own.is_copy) {
+        if let Some(former) = original_gossip_address(gossip, stored).filter(|_| !own.is_copy) {
             own.is_copy = own.has_original_at(gossip, former).await;
         }
         let (copies_tx, copies_rx) = watch::channel(None);
-        self.spawn(machine_copy::report(copies_rx));
+        self.spawn(machine_copy::report_machine_copies(copies_rx));
         let answering = own.clone();
         responder.add_handler(move |other| Some(answering.respond(other, &copies_tx)));
         own
     }
 
     /// Finishes the clone check, which may last for a probation period, and stores its result.
-    pub(super) fn finish_copy_test(
+    pub(super) fn finish_clone_check(
         &self,
         own: MachineCopyQuery,
         gossip: Handle,
         keeper: HomeManager,
         stored: &StoredState,
     ) {
-        let (former, found) = (former_address(&gossip, stored), self.found_original.clone());
+        let (former, found) = (
+            original_gossip_address(&gossip, stored),
+            self.found_original.clone(),
+        );
         let members = stored
             .members
-            .lost()
+            .lost_members()
             .iter()
             .map(|member| member.addr)
             .collect();
         self.spawn(async move {
             if own.is_copy {
                 keeper.finish_copy_check(true).await;
-                own.notify(gossip, members).await;
+                own.announce_copy(gossip, members).await;
             } else if let Some(former) = former {
                 let is_copy = own.wait_for_original_at(&gossip, former).await;
                 keeper.finish_copy_check(is_copy).await;
@@ -71,7 +74,7 @@ impl Agent {
 
 /// Returns the gossip address of the possible original. A clone has the original's settings, and so
 /// the same port.
-fn former_address(gossip: &Handle, stored: &StoredState) -> Option<SocketAddr> {
+fn original_gossip_address(gossip: &Handle, stored: &StoredState) -> Option<SocketAddr> {
     Some(SocketAddr::new(
         stored.homes.origin.former_address?,
         gossip.local_addr().port(),

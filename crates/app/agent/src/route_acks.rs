@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use cluster_state::route_ack::RoutedState;
-use proxy::plane::{Planes, ServedRoutes};
+use proxy::plane::{PlaneRunner, ServedRoutes};
 use routes::View;
 use tokio::{
     sync::watch,
@@ -14,7 +14,7 @@ use super::Agent;
 
 /// Timeout for a data plane to apply new routes, after which the agent is not ready. HAProxy takes
 /// up to 20 s to reload thousands of services.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+const ROUTE_APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Agent {
     /// Reports to the writer the catalog version that the data plane has applied, so that the
@@ -22,17 +22,21 @@ impl Agent {
     /// in time.
     pub(super) fn start_route_acks(
         &self,
-        planes: &Planes,
+        planes: &PlaneRunner,
         routed_tx: watch::Sender<RoutedState>,
     ) -> watch::Receiver<bool> {
         let (is_following_tx, is_following_rx) = watch::channel(false);
-        self.spawn(confirm(planes.clone(), routed_tx, is_following_tx));
+        self.spawn(report_applied_routes(
+            planes.clone(),
+            routed_tx,
+            is_following_tx,
+        ));
         is_following_rx
     }
 }
 
-async fn confirm(
-    mut planes: Planes,
+async fn report_applied_routes(
+    mut planes: PlaneRunner,
     routed_tx: watch::Sender<RoutedState>,
     is_following_tx: watch::Sender<bool>,
 ) -> Option<()> {
@@ -42,8 +46,8 @@ async fn confirm(
         // Wait for this view to be applied before looking at newer ones: under constant change, a
         // data plane never catches up.
         let view = planes.views_rx.borrow_and_update().clone();
-        let deadline = Instant::now() + APPLY_TIMEOUT;
-        let mut served = planes.reports.served();
+        let deadline = Instant::now() + ROUTE_APPLY_TIMEOUT;
+        let mut served = planes.reports.served_routes();
         while served.routes < view.routes.number {
             let is_in_time = *is_following_tx.borrow() && Instant::now() < deadline;
             send_if_changed(&is_following_tx, is_in_time || served.is_absent);
@@ -51,7 +55,7 @@ async fn confirm(
                 changed = reports_rx.changed() => changed.ok()?,
                 () = sleep_until(deadline), if is_in_time => {}
             }
-            served = planes.reports.served();
+            served = planes.reports.served_routes();
         }
         send_if_changed(&is_following_tx, true);
         send_if_changed(&routed_tx, routed_state(&view, served));

@@ -18,7 +18,7 @@ use super::Agent;
 
 /// Capacity of the queues between discovery, health and the writer. Senders wait while a queue is
 /// full.
-const QUEUE_DEPTH: usize = 1024;
+const EVENT_QUEUE_DEPTH: usize = 1024;
 
 impl Agent {
     /// Returns the initial discovery sources.
@@ -45,7 +45,7 @@ impl Agent {
         &self,
         sources: &[SourceName],
     ) -> mpsc::Receiver<(SourceName, SourceEvent)> {
-        let (events_tx, events_rx) = mpsc::channel(QUEUE_DEPTH);
+        let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_DEPTH);
         let settings = discovery::Settings {
             docker: self.config.docker.clone(),
             docker_naming: self.config.docker_naming.clone(),
@@ -86,7 +86,7 @@ impl Agent {
         &self,
         source_events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
     ) -> (mpsc::Receiver<LocalUpdate>, watch::Receiver<Listeners>) {
-        let (updates_tx, updates_rx) = mpsc::channel(QUEUE_DEPTH);
+        let (updates_tx, updates_rx) = mpsc::channel(EVENT_QUEUE_DEPTH);
         let (listeners_tx, listeners_rx) = watch::channel(Listeners::new());
         let (advertise_rx, checks_tx) = (
             self.advertise_tx.subscribe(),

@@ -9,20 +9,23 @@ use std::{collections::BTreeSet, time::Duration};
 
 use catalog::{LocalHost, LocalProjects};
 use problem::{Problem, Reporter};
-use proxy::plane::Planes;
+use proxy::plane::PlaneRunner;
 use routes::ExclusionReason;
 use sys::text::format_list_up_to;
 use tokio::{sync::watch, time::sleep};
 
 /// Interval between checks of the stand-in containers. A stand-in connects to the proxy within a
 /// second, and is reported only if it is missing in two consecutive checks.
-const INTERVAL: Duration = Duration::from_secs(4);
+const STAND_IN_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Maximum number of services that a problem report names.
-const SERVICES_MAX: usize = 4;
+const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
 /// Compares the stand-in containers in Docker with those connected to the proxy. Sleeps on a host
 /// without any.
-pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Planes) {
+pub(super) async fn watch_local_faults(
+    mut host_rx: watch::Receiver<LocalHost>,
+    planes: PlaneRunner,
+) {
     let mut reporter = Reporter::default();
     let mut before = BTreeSet::new();
     loop {
@@ -30,26 +33,29 @@ pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Plane
         let is_idle = projects.stand_ins.is_empty()
             && projects.absent_stand_ins.is_empty()
             && projects.direct.is_empty();
-        let faults = faults(&projects, &planes);
+        let faults = find_local_faults(&projects, &planes);
         reporter.set(LocalFault::ALL.into_iter().filter_map(|kind| {
             let lasting = faults.intersection(&before);
             let services = lasting.filter_map(|(fault, name)| (*fault == kind).then_some(name));
             let services = Vec::from_iter(services);
             (!services.is_empty())
-                .then(|| kind.problem(&format_list_up_to(&services, SERVICES_MAX)))
+                .then(|| kind.to_problem(&format_list_up_to(&services, SERVICES_IN_MESSAGE_MAX)))
         }));
         before = faults;
         if !is_idle {
-            sleep(INTERVAL).await;
+            sleep(STAND_IN_CHECK_INTERVAL).await;
         } else if host_rx.changed().await.is_err() {
             return;
         }
     }
 }
 
-fn faults(projects: &LocalProjects, planes: &Planes) -> BTreeSet<(LocalFault, String)> {
+fn find_local_faults(
+    projects: &LocalProjects,
+    planes: &PlaneRunner,
+) -> BTreeSet<(LocalFault, String)> {
     let mut unconnected = projects.stand_ins.clone();
-    let status = planes.reports.builtin();
+    let status = planes.reports.builtin_status();
     for connected in status.iter().flat_map(|status| &status.stand_ins.services) {
         unconnected.remove(&connected.service);
     }
@@ -93,7 +99,7 @@ impl LocalFault {
         Self::DirectSecondCopy,
     ];
 
-    fn problem(self, services: &str) -> Problem {
+    fn to_problem(self, services: &str) -> Problem {
         let (what, cause, remedy) = match self {
             Self::StandIn => (
                 "a stand-in container is stopped or disconnected, so connections through it fail"

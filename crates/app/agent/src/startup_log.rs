@@ -23,7 +23,7 @@ use super::{Agent, join_state::JoinState};
 
 /// Settings that must be equal on two hosts for gossip between them. `SIDECAR_GOSSIP_KEY` is left
 /// out, as secrets are not logged.
-const SHARED_SETTINGS: [&str; 6] = [
+const CLUSTER_WIDE_SETTINGS: [&str; 6] = [
     variables::CLUSTER_NAME.name(),
     variables::GOSSIP_KEY_FILE.name(),
     variables::GOSSIP_VERIFY_INCOMING.name(),
@@ -73,7 +73,7 @@ impl Agent {
         mut views_rx: watch::Receiver<Arc<View>>,
         join_state_rx: watch::Receiver<JoinState>,
     ) {
-        let join_advice = join_advice(&self.config, self.advertised());
+        let join_advice = join_advice(&self.config, self.advertised_ip());
         self.spawn(async move {
             if routes::wait_for_routing(&mut views_rx).await.is_none() {
                 return;
@@ -149,7 +149,7 @@ fn advice_by_settings(config: &Config, advertised: IpAddr, keys: &str, allowed: 
         SocketAddr::new(advertised, port).to_string()
     };
     let mut settings = format!("SIDECAR_SEEDS={}", shell_quote(&seed));
-    let shared = SHARED_SETTINGS
+    let shared = CLUSTER_WIDE_SETTINGS
         .iter()
         .filter_map(|name| config.setting(name));
     for setting in shared.filter(|setting| !setting.is_default()) {

@@ -16,7 +16,7 @@ use cluster_state::{
 use config::{AgentFlags, Config, ResolvePurpose, ValueOrigin, variables::STATE_DIR};
 use discovery::containers_file;
 use keys::{key_file::GossipKeys, store::command_proof};
-use sys::{files::state_file::StateDirectory, task::blocking};
+use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tracing::info;
 
 use super::Agent;
@@ -39,7 +39,7 @@ pub(super) fn lock_user_directories(
 ) -> anyhow::Result<(Config, Vec<File>)> {
     let (locked, locks) = config.user_directories.lock();
     if locked != config.user_directories {
-        let resolved = flags.resolve_in(ResolvePurpose::Agent, &locked);
+        let resolved = flags.resolve_with_directories(ResolvePurpose::Agent, &locked);
         config = resolved.map_err(|errors| config::invalid_config_error(&errors))?;
     }
     if let Some(path) = &locked.state {
@@ -63,15 +63,15 @@ impl Agent {
             &config.cluster_name,
             &config.seeds,
             &config.node_name,
-            self.advertised(),
+            self.advertised_ip(),
         );
         let has_token = matches!(config.gossip_security.keys, GossipKeys::Token(_));
-        let (name, address) = (config.node_name.clone(), self.advertised());
-        let stored = blocking(move || {
+        let (name, address) = (config.node_name.clone(), self.advertised_ip());
+        let stored = run_blocking_work(move || {
             let directory = wanted.map(|path| StateDirectory::open(&path, is_chosen || has_token));
             let directory = directory.unwrap_or_default();
             if let Some(path) = directory.path() {
-                command_proof::prepare(path);
+                command_proof::prepare_proof_directory(path);
             }
             let drains = drains_file::load(&directory);
             let local_claims = claims_file::load(&directory);

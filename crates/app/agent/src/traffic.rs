@@ -1,7 +1,7 @@
 //! Start-up of the traffic statistics: the recorder, and the handler for other agents' queries.
 
 use cluster_state::peer_query::QueryResponder;
-use proxy::plane::Planes;
+use proxy::plane::PlaneRunner;
 use traffic::{ClusterTraffic, HostTraffic, Recorder};
 
 use super::Agent;
@@ -9,7 +9,7 @@ use super::Agent;
 impl Agent {
     pub(super) fn start_traffic(
         &self,
-        planes: &Planes,
+        planes: &PlaneRunner,
         gossip: &memberlist::Handle,
         responder: &QueryResponder,
     ) -> ClusterTraffic {

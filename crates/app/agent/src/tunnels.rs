@@ -17,7 +17,7 @@ use super::Agent;
 const PENDING_TUNNELS_MAX: usize = 1024;
 
 impl Agent {
-    pub(super) async fn start_member(
+    pub(super) async fn start_gossip_node(
         &self,
         config: Config,
         delegate: Arc<dyn Delegate>,
@@ -26,7 +26,7 @@ impl Agent {
     ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
         // The worker of an earlier agent may still hold the port.
         #[cfg(target_os = "linux")]
-        let (port, inherited) = drivers::worker::GossipPort::reclaim(config.bind).await;
+        let (port, inherited) = drivers::worker::GossipPort::reclaim_from_worker(config.bind).await;
         #[cfg(not(target_os = "linux"))]
         let inherited = None;
         let (tls_tx, tls_rx) = mpsc::channel(PENDING_TUNNELS_MAX);
@@ -41,11 +41,11 @@ impl Agent {
             entrances,
         };
         let (gossip, events_rx, listener) =
-            memberlist::start_sharing(config, delegate, shared).await?;
+            memberlist::start_on_shared_port(config, delegate, shared).await?;
         #[cfg(target_os = "linux")]
         sys::task::spawn_tracked(
             &self.gossip_tasks,
-            port.share(listener, tls_rx, views_rx.clone()),
+            port.share_with_worker(listener, tls_rx, views_rx.clone()),
         );
         #[cfg(not(target_os = "linux"))]
         drop((listener, tls_rx, views_rx));

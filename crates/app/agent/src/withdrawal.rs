@@ -11,7 +11,7 @@
 
 use std::{env, fs, future::pending, path::Path, time::Duration};
 
-use api::http::{Api, await_withdrawal};
+use api::http::{Api, await_clients_moved};
 use problem::{Problem, Reporter};
 use tracing::{info, warn};
 
@@ -19,15 +19,15 @@ use super::Agent;
 
 /// Timeout for other hosts to confirm the withdrawal and for open connections to close. Connections
 /// get the same time when an agent leaves.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// File in the unit's runtime directory whose creation lets the shutdown continue.
-const DONE_FILE: &str = "withdrawn";
+const WITHDRAWN_MARKER_FILE: &str = "withdrawn";
 
 impl Agent {
     /// Starts the task that reports the end of a withdrawal.
     pub(super) fn start_withdrawal(&self, api: Api) {
         let directory = env::var_os("RUNTIME_DIRECTORY");
-        let file = directory.map(|directory| Path::new(&directory).join(DONE_FILE));
+        let file = directory.map(|directory| Path::new(&directory).join(WITHDRAWN_MARKER_FILE));
         if let Some(file) = &file {
             // The file exists only if the previous agent withdrew and the host has not rebooted
             // since.
@@ -37,8 +37,8 @@ impl Agent {
         self.spawn(async move {
             withdrawal.cancelled().await;
             let mut reporter = Reporter::default();
-            reporter.set([problem()]);
-            await_withdrawal(&api, TIMEOUT).await;
+            reporter.set([shutting_down_warning()]);
+            await_clients_moved(&api, WITHDRAWAL_TIMEOUT).await;
             info!("withdrew the instances of this host");
             if let Some(file) = file
                 && let Err(error) = fs::write(&file, "")
@@ -50,7 +50,7 @@ impl Agent {
     }
 }
 
-fn problem() -> Problem {
+fn shutting_down_warning() -> Problem {
     Problem::warning("drain", "this host is shutting down")
         .because(
             "after SIGUSR2, an instance gets traffic only if it is the last one of its service",

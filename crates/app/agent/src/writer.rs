@@ -94,8 +94,8 @@ impl Agent {
             views_rx: view_tx.subscribe(),
             commands_tx: commands_tx.downgrade(),
         };
-        self.start_departures(&departures, &gossip, stored);
-        let homes = self.start_homes(view_tx.subscribe(), &gossip, stored);
+        self.start_departure_tracking(&departures, &gossip, stored);
+        let homes = self.start_home_manager(view_tx.subscribe(), &gossip, stored);
         let outputs = Outputs {
             view_tx,
             changes,
@@ -139,7 +139,7 @@ impl Agent {
         }
     }
 
-    fn start_homes(
+    fn start_home_manager(
         &self,
         views_rx: watch::Receiver<Arc<View>>,
         gossip: &Gossip,
@@ -161,7 +161,7 @@ impl Agent {
                 .clone()
                 .run_sync(rand::random(), self.shutdown.clone()),
         );
-        self.finish_copy_test(
+        self.finish_clone_check(
             gossip.clone_check.clone(),
             gossip.handle.clone(),
             keeper.clone(),
@@ -170,7 +170,12 @@ impl Agent {
         keeper
     }
 
-    fn start_departures(&self, departures: &Departures, gossip: &Gossip, stored: &StoredState) {
+    fn start_departure_tracking(
+        &self,
+        departures: &Departures,
+        gossip: &Gossip,
+        stored: &StoredState,
+    ) {
         let answering = departures.clone();
         let answer = move |question| answering.respond(question);
         gossip.responder.add_handler(answer);
@@ -180,10 +185,12 @@ impl Agent {
                 .as_ref()
                 .is_some_and(|trust_rx| trust_rx.borrow().roster.is_expelled_name(name))
         };
-        self.spawn(cluster_state::departures::silent_host_evidence::watch(
-            departures.clone(),
-            is_expelled,
-        ));
+        self.spawn(
+            cluster_state::departures::silent_host_evidence::probe_silent_hosts(
+                departures.clone(),
+                is_expelled,
+            ),
+        );
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
         sys::task::spawn_tracked(
             &self.tasks,

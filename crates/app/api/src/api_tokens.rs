@@ -24,7 +24,7 @@ const TOKEN_BYTES_MIN: usize = 16;
 /// Maximum length of a token; longer ones might not fit into a request head with other fields.
 const TOKEN_BYTES_MAX: usize = 512;
 /// Description of the token format, for error messages.
-pub const EXPECTED: &str =
+pub const TOKEN_FORMAT_TEXT: &str =
     "16 to 512 letters, digits or characters of -._~+/=, for example from `openssl rand -hex 32`";
 
 /// Source of the tokens.
@@ -62,7 +62,7 @@ impl Eq for Tokens {}
 impl Tokens {
     /// A single token; `None` if the format is invalid.
     pub fn single(text: &str) -> Option<Self> {
-        is_token(text).then(|| Self(vec![Zeroizing::new(text.to_owned())]))
+        is_well_formed_token(text).then(|| Self(vec![Zeroizing::new(text.to_owned())]))
     }
 
     /// Returns `true` if there are no tokens.
@@ -72,7 +72,7 @@ impl Tokens {
 
     /// Returns `true` if the given token is valid. The comparison takes constant time and reveals
     /// only the length of a token.
-    pub fn accept(&self, given: &[u8]) -> bool {
+    pub fn accepts(&self, given: &[u8]) -> bool {
         let same = |token: &Zeroizing<String>| token.as_bytes().ct_eq(given);
         let all = self.0.iter().map(same);
         all.fold(Choice::from(0), |any, equal| any | equal).into()
@@ -80,7 +80,7 @@ impl Tokens {
 }
 
 /// Returns `true` if `text` is a bearer token as defined in RFC 6750, within the length limits.
-fn is_token(text: &str) -> bool {
+fn is_well_formed_token(text: &str) -> bool {
     let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte);
     (TOKEN_BYTES_MIN..=TOKEN_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_good)
 }
@@ -90,7 +90,7 @@ fn is_token(text: &str) -> bool {
 enum TokenFileError {
     #[error("cannot read API token file {path:?}: {error}")]
     Read { path: PathBuf, error: io::Error },
-    #[error("API token file {path:?}, line {line}: not a token, expected {EXPECTED}")]
+    #[error("API token file {path:?}, line {line}: not a token, expected {TOKEN_FORMAT_TEXT}")]
     Line { path: PathBuf, line: usize },
     #[error(
         "API token file {path:?} has {number} tokens: expected 1 to {TOKENS_MAX}, one per line"
@@ -101,8 +101,8 @@ enum TokenFileError {
 /// Parses a token file: one token per line. Blank lines and lines that begin with `#` are ignored.
 fn parse_file(path: &Path, text: &str) -> Result<Tokens, TokenFileError> {
     let (path, mut tokens) = (path.to_owned(), Vec::new());
-    for (line, token) in secret_file::lines(text) {
-        if !is_token(token) {
+    for (line, token) in secret_file::content_lines(text) {
+        if !is_well_formed_token(token) {
             return Err(TokenFileError::Line { path, line });
         }
         tokens.push(Zeroizing::new(token.to_owned()));
@@ -113,7 +113,10 @@ fn parse_file(path: &Path, text: &str) -> Result<Tokens, TokenFileError> {
     }
 }
 
-fn read(path: &Path, read: io::Result<Zeroizing<String>>) -> Result<Tokens, TokenFileError> {
+fn parse_read_result(
+    path: &Path,
+    read: io::Result<Zeroizing<String>>,
+) -> Result<Tokens, TokenFileError> {
     let text = read.map_err(|error| TokenFileError::Read {
         path: path.to_owned(),
         error,
@@ -128,8 +131,8 @@ pub async fn watch_token_file(
     tokens_tx: watch::Sender<Arc<Tokens>>,
     shutdown: CancellationToken,
 ) {
-    secret_file::follow(path.clone(), shutdown, |text| {
-        let read = read(&path, text).map_err(|error| {
+    secret_file::watch_and_reload(path.clone(), shutdown, |text| {
+        let read = parse_read_result(&path, text).map_err(|error| {
             let effect = if tokens_tx.borrow().is_empty() {
                 "the API accepts no token until the file can be read"
             } else {
@@ -162,7 +165,7 @@ mod tests {
         let path = Path::new("/tokens");
         let text = format!("# rotated in May\n\n  {ONE}  \r\n{OTHER}\n");
         let tokens = parse_file(path, &text).unwrap();
-        assert!(tokens.accept(ONE.as_bytes()) && tokens.accept(OTHER.as_bytes()));
+        assert!(tokens.accepts(ONE.as_bytes()) && tokens.accepts(OTHER.as_bytes()));
         for wrong in [
             "",
             "0123456789abcdeg",
@@ -170,9 +173,9 @@ mod tests {
             "0123456789abcdef0",
             "# rotated in May",
         ] {
-            assert!(!tokens.accept(wrong.as_bytes()), "{wrong}");
+            assert!(!tokens.accepts(wrong.as_bytes()), "{wrong}");
         }
-        assert!(!Tokens::default().accept(b""));
+        assert!(!Tokens::default().accepts(b""));
     }
 
     #[test]
@@ -208,13 +211,13 @@ mod tests {
         let write = |text: &str| std::fs::write(&path, text).unwrap();
         write(ONE);
         let accepts =
-            |token: &'static str| move |tokens: &Arc<Tokens>| tokens.accept(token.as_bytes());
+            |token: &'static str| move |tokens: &Arc<Tokens>| tokens.accepts(token.as_bytes());
         tokens_rx.wait_for(accepts(ONE)).await.unwrap();
         // An invalid file changes nothing; the next valid one is applied.
         write("short");
         write(OTHER);
         tokens_rx.wait_for(accepts(OTHER)).await.unwrap();
-        assert!(!tokens_rx.borrow().accept(ONE.as_bytes()));
+        assert!(!tokens_rx.borrow().accepts(ONE.as_bytes()));
         shutdown.cancel();
         task.await.unwrap();
     }

@@ -9,7 +9,7 @@ use health::{CheckEvidence, CheckStatus};
 use problem::Problem;
 
 /// Placeholder for redacted text.
-pub(crate) const REDACTED: &str = "(hidden without the API token)";
+pub(crate) const REDACTED_PLACEHOLDER: &str = "(hidden without the API token)";
 
 /// The kind of API client, which determines whether a response is redacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,12 @@ impl Audience {
         CheckStatus {
             service: check.service.clone(),
             kind: check.kind.clone(),
-            args: if check.args.is_empty() { "" } else { REDACTED }.to_owned(),
+            args: if check.args.is_empty() {
+                ""
+            } else {
+                REDACTED_PLACEHOLDER
+            }
+            .to_owned(),
             notices: Vec::new(),
             interval_ms: check.interval_ms,
             timeout_ms: check.timeout_ms,

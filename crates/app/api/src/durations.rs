@@ -6,7 +6,7 @@ use jiff::Timestamp;
 
 /// Formats the time from `then` to `now`: `3 s`, `5 min`, `2 h`, `8 d`; `-` if either is not a
 /// valid timestamp. If `then` is in the future because of clock skew, the age is zero.
-pub fn age(then: &str, now: &str) -> String {
+pub fn format_age(then: &str, now: &str) -> String {
     let (Ok(then), Ok(now)) = (then.parse::<Timestamp>(), now.parse::<Timestamp>()) else {
         return "-".to_owned();
     };

@@ -85,7 +85,7 @@ fn loopback_addresses<'a>(
     let mut addresses = BTreeMap::new();
     for record in own.filter(|record| record.is_alive() && record.locality.is_some()) {
         for port in record.public_ports() {
-            addresses.extend(local_address(port).map(|ip| (key(record, port), ip)));
+            addresses.extend(local_address(port).map(|ip| (port_key(record, port), ip)));
         }
     }
     addresses
@@ -96,7 +96,7 @@ fn loopback_addresses<'a>(
 fn with_addresses(record: &Service, addresses: &BTreeMap<PortKey<'_>, IpAddr>) -> Option<Service> {
     let address_of = |port: &Port| {
         addresses
-            .get(&key(record, port))
+            .get(&port_key(record, port))
             .copied()
             .filter(|_| !port.is_private())
     };
@@ -119,7 +119,7 @@ fn with_addresses(record: &Service, addresses: &BTreeMap<PortKey<'_>, IpAddr>) -
     Some(replaced)
 }
 
-fn key<'a>(record: &'a Service, port: &'a Port) -> PortKey<'a> {
+fn port_key<'a>(record: &'a Service, port: &'a Port) -> PortKey<'a> {
     (&record.name, &port.kind, port.port, port.service_port)
 }
 

@@ -40,8 +40,8 @@ pub struct LocalStatus {
 
 impl LocalStatus {
     /// Status of the built-in proxy; empty if it does not run.
-    pub(crate) fn proxy(&self) -> Arc<PlaneStatus> {
-        self.planes.builtin().unwrap_or_default()
+    pub(crate) fn proxy_status(&self) -> Arc<PlaneStatus> {
+        self.planes.builtin_status().unwrap_or_default()
     }
 
     /// Returns a status in which no component is running.
@@ -75,7 +75,7 @@ impl LocalStatus {
     }
 
     /// Returns the health check of a local instance, redacted for `audience`.
-    pub(crate) fn check(&self, id: &str, audience: Audience) -> Option<CheckStatus> {
+    pub(crate) fn health_check_of(&self, id: &str, audience: Audience) -> Option<CheckStatus> {
         Some(audience.redact_check(self.checks_rx.borrow().by_instance.get(id)?))
     }
 
@@ -99,10 +99,10 @@ impl LocalStatus {
             checks,
             listeners: self.listeners_rx.borrow().clone(),
             cluster: Some(self.cluster_rx.borrow().clone()),
-            envoy: planes.envoy().map(Arc::unwrap_or_clone),
-            haproxy: planes.haproxy().map(Arc::unwrap_or_clone),
-            kernel: planes.kernel().map(Arc::unwrap_or_clone),
-            dns: self.dns.as_ref().map(|status| status.current()),
+            envoy: planes.envoy_status().map(Arc::unwrap_or_clone),
+            haproxy: planes.haproxy_status().map(Arc::unwrap_or_clone),
+            kernel: planes.kernel_status().map(Arc::unwrap_or_clone),
+            dns: self.dns.as_ref().map(|status| status.snapshot()),
         }
     }
 }

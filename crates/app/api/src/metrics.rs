@@ -56,33 +56,33 @@ struct MetricsText(String);
 
 impl MetricsText {
     /// Begins a metric family with its description.
-    fn help<'a>(&'a mut self, help: &'a str) -> Family<'a> {
-        Family { text: self, help }
+    fn begin_family<'a>(&'a mut self, help: &'a str) -> MetricFamily<'a> {
+        MetricFamily { text: self, help }
     }
 
-    fn line(&mut self, line: fmt::Arguments<'_>) {
+    fn write_line(&mut self, line: fmt::Arguments<'_>) {
         writeln!(self.0, "{line}").expect("invariant: writing to a String cannot fail");
     }
 }
 
 /// A metric family whose name and type are not yet written.
-struct Family<'a> {
+struct MetricFamily<'a> {
     text: &'a mut MetricsText,
     help: &'a str,
 }
 
-impl<'a> Family<'a> {
+impl<'a> MetricFamily<'a> {
     fn counter(self, name: &'static str) -> Samples<'a> {
-        self.samples(name, "counter")
+        self.write_header(name, "counter")
     }
 
     fn gauge(self, name: &'static str) -> Samples<'a> {
-        self.samples(name, "gauge")
+        self.write_header(name, "gauge")
     }
 
-    fn samples(self, name: &'static str, kind: &str) -> Samples<'a> {
+    fn write_header(self, name: &'static str, kind: &str) -> Samples<'a> {
         let Self { text, help } = self;
-        text.line(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}"));
+        text.write_line(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}"));
         Samples { text, name }
     }
 }
@@ -96,17 +96,18 @@ struct Samples<'a> {
 impl Samples<'_> {
     /// Writes the only sample of a family without labels.
     fn value(self, value: impl Display) {
-        self.text.line(format_args!("{} {value}", self.name));
+        self.text.write_line(format_args!("{} {value}", self.name));
     }
 
     /// Writes a sample. `labels` are pairs such as `kind="Tcp"`, separated by commas.
     fn add(&mut self, labels: impl Display, value: impl Display) {
         let name = self.name;
-        self.text.line(format_args!("{name}{{{labels}}} {value}"));
+        self.text
+            .write_line(format_args!("{name}{{{labels}}} {value}"));
     }
 
     /// Writes a sample for each item, which is given with its labels.
-    fn each<T, V: Display>(mut self, items: &[(String, T)], read: impl Fn(&T) -> V) {
+    fn add_each<T, V: Display>(mut self, items: &[(String, T)], read: impl Fn(&T) -> V) {
         for (labels, item) in items {
             self.add(labels, read(item));
         }
@@ -114,7 +115,7 @@ impl Samples<'_> {
 }
 
 /// Additional label of UDP ports.
-const UDP: &str = ",protocol=\"udp\"";
+const UDP_LABEL: &str = ",protocol=\"udp\"";
 
 /// Escapes a label value.
 fn escape_label(value: &str) -> String {
@@ -124,41 +125,41 @@ fn escape_label(value: &str) -> String {
         .replace('\n', "\\n")
 }
 
-fn problems(current: Vec<Problem>, text: &mut MetricsText) {
+fn write_problems(current: Vec<Problem>, text: &mut MetricsText) {
     let mut counts = BTreeMap::<String, u64>::new();
     for Problem { part, severity, .. } in current {
         let severity = format!("{severity:?}").to_lowercase();
         let labels = format!("part=\"{part}\",severity=\"{severity}\"");
         *counts.entry(labels).or_default() += 1;
     }
-    text.help("Current problems that `sidecar doctor` lists, by part and severity.")
+    text.begin_family("Current problems that `sidecar doctor` lists, by part and severity.")
         .gauge("sidecar_problems")
-        .each(&Vec::from_iter(counts), |count| *count);
+        .add_each(&Vec::from_iter(counts), |count| *count);
 }
 
 impl Metrics {
     /// Returns all metrics.
     pub fn render(&self) -> String {
         let mut text = MetricsText::default();
-        self.process(&mut text);
-        self.catalog(&mut text);
-        self.registry(&mut text);
-        self.writer_steps(&mut text);
-        self.gossip(&mut text);
-        plane::render(&self.status.proxy(), &mut text);
-        self.calls(&mut text);
-        self.haproxy(&mut text);
-        self.kernel(&mut text);
-        self.envoy(&mut text);
-        self.dns(&mut text);
-        self.sources(&mut text);
-        self.checks(&mut text);
-        self.listeners(&mut text);
-        problems((self.status.problems)(), &mut text);
+        self.write_process(&mut text);
+        self.write_catalog(&mut text);
+        self.write_record_counters(&mut text);
+        self.write_catalog_writer_steps(&mut text);
+        self.write_gossip(&mut text);
+        plane::render(&self.status.proxy_status(), &mut text);
+        self.write_client_traffic(&mut text);
+        self.write_haproxy(&mut text);
+        self.write_kernel_plane(&mut text);
+        self.write_envoy(&mut text);
+        self.write_dns(&mut text);
+        self.write_discovery_sources(&mut text);
+        self.write_health_checks(&mut text);
+        self.write_webhook_listeners(&mut text);
+        write_problems((self.status.problems)(), &mut text);
         text.0
     }
 
-    fn catalog(&self, text: &mut MetricsText) {
+    fn write_catalog(&self, text: &mut MetricsText) {
         let snapshot = self.views_rx.borrow().catalog.clone();
         let mut by_status: HashMap<Status, u64> = HashMap::new();
         for service in snapshot.services() {
@@ -166,20 +167,20 @@ impl Metrics {
         }
         let statuses = [0, 1, 2, 3, 4].map(Status::from_wire);
         let statuses = statuses.map(|status| (format!("status=\"{status}\""), status));
-        text.help("Known instances, by status.")
+        text.begin_family("Known instances, by status.")
             .gauge("sidecar_catalog_instances")
-            .each(&statuses, |status| by_status.get(status).unwrap_or(&0));
-        text.help("Members of the cluster that are not dead, including this host.")
+            .add_each(&statuses, |status| by_status.get(status).unwrap_or(&0));
+        text.begin_family("Members of the cluster that are not dead, including this host.")
             .gauge("sidecar_members")
             .value(snapshot.members.size());
-        text.help("Published snapshots of the catalog.")
+        text.begin_family("Published snapshots of the catalog.")
             .counter("sidecar_catalog_snapshots_total")
             .value(snapshot.version);
         let view = self.views_rx.borrow().clone();
         outages::render(&view, text);
     }
 
-    fn writer_steps(&self, text: &mut MetricsText) {
+    fn write_catalog_writer_steps(&self, text: &mut MetricsText) {
         let timings = &self.counters.timings;
         let steps = [
             ("message", &timings.message),
@@ -190,35 +191,37 @@ impl Metrics {
             ("expire", &timings.expire),
         ];
         let steps = steps.map(|(step, timing)| (format!("step=\"{step}\""), timing.read()));
-        text.help("Steps of the catalog writer, by kind.")
+        text.begin_family("Steps of the catalog writer, by kind.")
             .counter("sidecar_writer_steps_total")
-            .each(&steps, |(count, _)| *count);
-        text.help("Total duration of the catalog writer's steps, by kind.")
+            .add_each(&steps, |(count, _)| *count);
+        text.begin_family("Total duration of the catalog writer's steps, by kind.")
             .counter("sidecar_writer_seconds_total")
-            .each(&steps, |(_, micros)| *micros as f64 / 1e6);
+            .add_each(&steps, |(_, micros)| *micros as f64 / 1e6);
     }
 
-    fn sources(&self, text: &mut MetricsText) {
+    fn write_discovery_sources(&self, text: &mut MetricsText) {
         let sources = self.status.sources_rx.borrow().clone();
         let rows = Vec::from_iter(sources.sources.iter().map(|(source, status)| {
             let labels = format!("source=\"{}\"", source.as_str());
             (labels, (status, sources.subjects_with_diagnostics(*source)))
         }));
-        text.help("Whether the agent can read a source of services.")
+        text.begin_family("Whether the agent can read a source of services.")
             .gauge("sidecar_source_up")
-            .each(&rows, |(source, _)| u8::from(source.state == "following"));
-        text.help("Instances in a source's most recent listing.")
+            .add_each(&rows, |(source, _)| u8::from(source.state == "following"));
+        text.begin_family("Instances in a source's most recent listing.")
             .gauge("sidecar_source_instances")
-            .each(&rows, |(source, _)| source.instances);
-        text.help("Containers or files with remarks in /api/v2/local.")
+            .add_each(&rows, |(source, _)| source.instances);
+        text.begin_family("Containers or files with remarks in /api/v2/local.")
             .gauge("sidecar_source_remarks")
-            .each(&rows, |(_, remarks)| *remarks);
+            .add_each(&rows, |(_, remarks)| *remarks);
     }
 
-    fn listeners(&self, text: &mut MetricsText) {
+    fn write_webhook_listeners(&self, text: &mut MetricsText) {
         let help = "Webhook events, by result: delivered, failed (one per request), merged with \
                     later events.";
-        let mut events = text.help(help).counter("sidecar_listener_events_total");
+        let mut events = text
+            .begin_family(help)
+            .counter("sidecar_listener_events_total");
         for (listener, view) in &*self.status.listeners_rx.borrow() {
             let listener = escape_label(listener);
             for (result, count) in [
@@ -232,16 +235,16 @@ impl Metrics {
         }
     }
 
-    fn checks(&self, text: &mut MetricsText) {
+    fn write_health_checks(&self, text: &mut MetricsText) {
         let checks = self.status.checks_rx.borrow();
         let mut by_status = text
-            .help("Health checks of this host's instances, by kind and resulting status.")
+            .begin_family("Health checks of this host's instances, by kind and resulting status.")
             .gauge("sidecar_checks");
-        for ((kind, status), count) in checks.counts() {
+        for ((kind, status), count) in checks.count_by_kind_and_status() {
             by_status.add(format_args!("kind=\"{kind}\",status=\"{status}\""), count);
         }
         let mut results = text
-            .help("Results of health checks, by kind.")
+            .begin_family("Results of health checks, by kind.")
             .counter("sidecar_check_results_total");
         for (kind, total) in &checks.results {
             for (result, count) in [("passed", total.passed), ("failed", total.failed)] {
@@ -249,7 +252,7 @@ impl Metrics {
             }
         }
         let mut durations = text
-            .help("Total duration of health checks, by kind.")
+            .begin_family("Total duration of health checks, by kind.")
             .counter("sidecar_check_duration_seconds_total");
         for (kind, total) in &checks.results {
             durations.add(
@@ -259,38 +262,38 @@ impl Metrics {
         }
     }
 
-    fn registry(&self, text: &mut MetricsText) {
+    fn write_record_counters(&self, text: &mut MetricsText) {
         let counters = &self.counters;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        text.help("Records received from peers.")
+        text.begin_family("Records received from peers.")
             .counter("sidecar_records_received_total")
             .value(read(&counters.records_received));
-        text.help("Records that could not be decoded.")
+        text.begin_family("Records that could not be decoded.")
             .counter("sidecar_records_undecodable_total")
             .value(read(&counters.records_undecodable));
-        text.help(
+        text.begin_family(
             "Records rejected because of their timestamp, or because their host has too many.",
         )
         .counter("sidecar_records_rejected_total")
         .value(read(&counters.records_rejected));
-        text.help("Records sent, including forwarded ones.")
+        text.begin_family("Records sent, including forwarded ones.")
             .counter("sidecar_records_broadcast_total")
             .value(read(&counters.records_broadcast));
         let help = "State exchanges that this host started with other agents (not Go Sidecars), \
                     by whether both states matched.";
-        let mut exchanges = text.help(help).counter("sidecar_exchanges_total");
+        let mut exchanges = text.begin_family(help).counter("sidecar_exchanges_total");
         exchanges.add("result=\"same\"", read(&counters.exchanges_same));
         exchanges.add("result=\"different\"", read(&counters.exchanges_different));
-        text.help("Changes of the catalog that were published.")
+        text.begin_family("Changes of the catalog that were published.")
             .counter("sidecar_changes_total")
             .value(read(&counters.changes));
-        text.help("Reports that another live host uses this host's name.")
+        text.begin_family("Reports that another live host uses this host's name.")
             .counter("sidecar_name_conflicts_total")
             .value(read(&counters.name_conflicts));
         let correction = counters.clock_correction_seconds.load(Ordering::Relaxed);
         let help =
             "Correction added to this host's clock; 0 while it agrees with the cluster's time.";
-        text.help(help)
+        text.begin_family(help)
             .gauge("sidecar_clock_correction_seconds")
             .value(correction);
     }

@@ -12,7 +12,9 @@ use std::{
 };
 
 use api::http::routes_response;
-use catalog::{Author, CatalogState, Now, Port, Protocol, Service, Status, json::encode_service};
+use catalog::{
+    CatalogState, Now, Port, Protocol, RecordAuthor, Service, Status, json::encode_service,
+};
 use config::{Config, advertise::advertise_address, checks::health_config};
 use discovery::{
     Instance,
@@ -25,7 +27,7 @@ use tokio::sync::watch;
 
 /// Timeout for resolving the DNS names. The timeouts of resolv.conf usually expire earlier, and
 /// give a reason.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Services, checks and routes that an agent would derive from a file.
 #[derive(Debug)]
@@ -42,7 +44,10 @@ pub struct Preview {
 ///
 /// # Errors
 /// If no network interface has an address that other hosts can reach.
-pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Preview, StaticError>> {
+pub async fn preview_file(
+    config: &Config,
+    file: PathBuf,
+) -> anyhow::Result<Result<Preview, StaticError>> {
     let advertise_ip = advertise_address(config)?;
     let source = StaticConfig {
         path: file,
@@ -68,15 +73,15 @@ pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Prev
     };
     let free = free_service_port(&instances);
     let mut names = DnsNames::new(Resolver::default(), &source, watch::Sender::default());
-    names.follow(&instances, LOOKUP_TIMEOUT).await;
+    names.track_names(&instances, DNS_LOOKUP_TIMEOUT).await;
     preview
         .remarks
         .extend(names.problems().iter().map(ToString::to_string));
     for mut instance in instances {
-        names.apply(&mut instance);
+        names.apply_addresses(&mut instance);
         let remarks = &mut preview.remarks;
         remarks.extend(unrouted_warning(&instance.service, free));
-        let check = health::preview(&health, &instance);
+        let check = health::preview_check_status(&health, &instance);
         let name = &instance.service.name;
         let notices = check.notices.iter();
         let notices = notices.map(|notice| format!("static service {name:?}: {notice}"));
@@ -86,7 +91,7 @@ pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Prev
             updated: now.wall,
             ..instance.service
         };
-        state.apply(service.clone(), Author::Own, now)?;
+        state.apply(service.clone(), RecordAuthor::Own, now)?;
         preview.services.push((service, check));
     }
     preview.routes = Routes::from_snapshot(state.snapshot());
@@ -128,7 +133,9 @@ fn unrouted_warning(service: &Service, free: u16) -> Option<String> {
 ///
 /// # Errors
 /// None in practice: encoding plain values does not fail.
-pub fn json(outcome: &Result<Preview, StaticError>) -> Result<String, serde_json::Error> {
+pub fn outcome_to_json(
+    outcome: &Result<Preview, StaticError>,
+) -> Result<String, serde_json::Error> {
     let document = match outcome {
         Ok(preview) => {
             let services = preview.services.iter().map(|(service, check)| {

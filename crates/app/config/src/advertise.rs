@@ -60,7 +60,7 @@ impl AddressSelector {
         if let Some(configured) = self.configured {
             return configured;
         }
-        self.resolve().await;
+        self.resolve_seeds().await;
         let seeds = self.resolved.iter().copied();
         self.best_address(seeds, current)
             .unwrap_or_else(|| AdvertisedAddress {
@@ -87,7 +87,7 @@ impl AddressSelector {
     }
 
     /// Resolves the seeds every [`RESOLVE_INTERVAL`], and on each call while a lookup fails.
-    async fn resolve(&mut self) {
+    async fn resolve_seeds(&mut self) {
         if self
             .resolved_at
             .is_some_and(|at| at.elapsed() < RESOLVE_INTERVAL)
@@ -98,7 +98,7 @@ impl AddressSelector {
         let mut is_complete = true;
         let deadline = Instant::now() + RESOLVE_TIMEOUT;
         for seed in &self.seeds {
-            let lookup = self.resolver.endpoints(&seed.host, seed.port);
+            let lookup = self.resolver.lookup_socket_addresses(&seed.host, seed.port);
             match tokio::time::timeout_at(deadline, lookup).await {
                 Ok(Ok(ips)) => {
                     let mut ips: Vec<IpAddr> = ips.iter().map(SocketAddr::ip).collect();
@@ -123,13 +123,13 @@ impl AddressSelector {
 /// # Errors
 /// No network interface has a suitable address.
 pub fn advertise_address(config: &Config) -> Result<IpAddr, Problem> {
-    Ok(advertised(config)?.ip)
+    Ok(select_without_dns(config)?.ip)
 }
 
 /// Returns the other addresses of this host that are as suitable as `chosen`; none if the settings
 /// have decided.
-pub fn other_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
-    if !advertised(config).is_ok_and(|address| address.rule == SelectionRule::Interface) {
+pub fn alternative_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
+    if !select_without_dns(config).is_ok_and(|address| address.rule == SelectionRule::Interface) {
         return Vec::new();
     }
     let exclude = AddressSelector::new(config, Resolver::default()).exclude;
@@ -138,16 +138,19 @@ pub fn other_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
     others
 }
 
-fn advertised(config: &Config) -> Result<AdvertisedAddress, Problem> {
+fn select_without_dns(config: &Config) -> Result<AdvertisedAddress, Problem> {
     let selector = AddressSelector::new(config, Resolver::default());
     let seeds = config.seeds.iter();
     let seeds = seeds.filter_map(|seed| seed.host.parse().ok());
     let best = || selector.best_address(seeds, None);
-    selector.configured.or_else(best).ok_or_else(no_address)
+    selector
+        .configured
+        .or_else(best)
+        .ok_or_else(no_address_problem)
 }
 
 /// Returns the problem for a host without an address that other hosts can reach.
-pub fn no_address() -> Problem {
+pub fn no_address_problem() -> Problem {
     Problem::failed(
         "address",
         "no network interface has an address that other hosts can reach",

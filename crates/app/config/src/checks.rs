@@ -9,8 +9,8 @@ use tokio::sync::watch;
 use super::Config;
 
 /// Interval and timeout of an instance's health checks, as in Go Sidecar.
-const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-const CHECK_TIMEOUT: Duration = Duration::from_millis(2_999);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(2_999);
 
 /// Health check settings for the instances of this host.
 pub fn health_config(
@@ -23,8 +23,8 @@ pub fn health_config(
         advertise_rx,
         bind_ip: config.bind_ip,
         default_endpoint: config.default_check_endpoint.clone(),
-        interval: CHECK_INTERVAL,
-        timeout: CHECK_TIMEOUT,
+        interval: HEALTH_CHECK_INTERVAL,
+        timeout: HEALTH_CHECK_TIMEOUT,
         status_tx: checks_tx,
         host_tx: watch::Sender::default(),
         listeners_tx: watch::channel(Listeners::new()).0,

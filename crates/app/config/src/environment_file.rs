@@ -51,8 +51,8 @@ pub(super) fn parse(text: &str) -> Vec<Entry> {
                 scanner.next();
                 continue;
             }
-            '#' | ';' => scanner.comment(),
-            _ => scanner.assignment(),
+            '#' | ';' => scanner.scan_comment(),
+            _ => scanner.scan_assignment(),
         };
         let lines = first_line..=scanner.line;
         entries.push(Entry { lines, content });
@@ -77,7 +77,7 @@ impl Scanner<'_> {
         self.chars.next_if(|char| !LINE_ENDS.contains(char))
     }
 
-    fn comment(&mut self) -> EntryContent {
+    fn scan_comment(&mut self) -> EntryContent {
         while let Some(char) = self.next_in_line() {
             if char == '\\' {
                 self.next();
@@ -86,12 +86,12 @@ impl Scanner<'_> {
         EntryContent::Comment
     }
 
-    fn assignment(&mut self) -> EntryContent {
+    fn scan_assignment(&mut self) -> EntryContent {
         let mut name = String::new();
         while let Some(char) = self.next_in_line() {
             if char == '=' && !name.is_empty() {
                 let name = name.trim_end_matches(BLANKS).to_owned();
-                let value = self.value();
+                let value = self.scan_value();
                 return EntryContent::Assignment { name, value };
             }
             name.push(char);
@@ -99,20 +99,20 @@ impl Scanner<'_> {
         EntryContent::Text
     }
 
-    fn value(&mut self) -> String {
+    fn scan_value(&mut self) -> String {
         let mut value = String::new();
         while let Some(char) = self.next_in_line() {
             match char {
                 ' ' | '\t' => {}
-                '\'' | '"' => self.quoted(char, &mut value),
-                _ => self.unquoted(char, &mut value),
+                '\'' | '"' => self.scan_quoted(char, &mut value),
+                _ => self.scan_unquoted(char, &mut value),
             }
         }
         value
     }
 
     /// Appends the text up to the closing quote, or up to the end of the file.
-    fn quoted(&mut self, quote: char, value: &mut String) {
+    fn scan_quoted(&mut self, quote: char, value: &mut String) {
         while let Some(char) = self.next().filter(|char| *char != quote) {
             if char != '\\' || quote == '\'' {
                 value.push(char);
@@ -127,7 +127,7 @@ impl Scanner<'_> {
     }
 
     /// Appends the rest of the line and its continuations, without the blanks at the end.
-    fn unquoted(&mut self, first: char, value: &mut String) {
+    fn scan_unquoted(&mut self, first: char, value: &mut String) {
         let mut length = value.len();
         let mut next = Some(first);
         while let Some(char) = next {

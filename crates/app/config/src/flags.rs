@@ -7,10 +7,10 @@ use keys::store::join_line_file;
 use sys::text::invisible::is_invisible;
 
 use super::{
-    Config, ConfigError, Flags, PREFIX, ResolvePurpose, UserDirectories,
+    Config, ConfigError, Flags, ResolvePurpose, UserDirectories, VARIABLE_PREFIX,
     row::Argument,
-    stored_line::ReadLine,
-    variables::{COMMAND_ADDRESS, VARIABLES, is_setting},
+    stored_line::JoinLineReader,
+    variables::{AGENT_ADDRESS_VARIABLE, VARIABLES, is_setting},
 };
 
 /// Flags of the agent.
@@ -82,7 +82,7 @@ impl AgentFlags {
         let is_dockers = |name: &str| name.starts_with("DOCKER_") && name != "DOCKER_URL";
         let is_ours = |name: &String| {
             (is_setting(name) && !is_dockers(name))
-                || (name.starts_with(PREFIX) && name != COMMAND_ADDRESS)
+                || (name.starts_with(VARIABLE_PREFIX) && name != AGENT_ADDRESS_VARIABLE)
         };
         !self.settings.0.is_empty() || environment().keys().any(is_ours)
     }
@@ -100,7 +100,7 @@ impl AgentFlags {
             .ok()
         };
         let is_root = rustix::process::geteuid().is_root();
-        self.resolve_in(
+        self.resolve_with_directories(
             purpose,
             &UserDirectories::find(is_root, plain, &environment),
         )
@@ -108,23 +108,23 @@ impl AgentFlags {
 
     /// Like [`Self::resolve_for`], but with the given user directories. A running agent keeps those
     /// that it started with.
-    pub fn resolve_in(
+    pub fn resolve_with_directories(
         &self,
         purpose: ResolvePurpose,
         directories: &UserDirectories,
     ) -> Result<Config, Vec<ConfigError>> {
-        self.resolve_with_line(purpose, directories, &join_line_file::read)
+        self.resolve_with_join_line(purpose, directories, &join_line_file::read)
     }
 
-    /// Like [`Self::resolve_in`], but takes the stored join line from `read_line` instead of from
-    /// disk.
-    pub fn resolve_with_line(
+    /// Like [`Self::resolve_with_directories`], but takes the stored join line from `read_line`
+    /// instead of from disk.
+    pub fn resolve_with_join_line(
         &self,
         purpose: ResolvePurpose,
         directories: &UserDirectories,
-        read_line: ReadLine<'_>,
+        read_line: JoinLineReader<'_>,
     ) -> Result<Config, Vec<ConfigError>> {
-        let mut config = Config::resolve_with_line(
+        let mut config = Config::resolve_with_join_line(
             purpose,
             &self.settings.0,
             &environment(),
@@ -160,7 +160,7 @@ pub(super) fn normalise_values(variables: BTreeMap<String, String>) -> BTreeMap<
     let variables = variables.into_iter().map(|(name, value)| {
         let mut value = without_invisible_edges(&value);
         if !commands.contains(&Some(&name)) {
-            value = without_invisible_edges(unquoted(value));
+            value = without_invisible_edges(strip_quotes(value));
         }
         (name, value.to_owned())
     });
@@ -177,7 +177,7 @@ fn without_invisible_edges(value: &str) -> &str {
 }
 
 /// Removes one pair of quotes around the whole value, unless the value has more of them.
-fn unquoted(value: &str) -> &str {
+fn strip_quotes(value: &str) -> &str {
     let inner = |quote: char| {
         let inner = value.strip_prefix(quote)?.strip_suffix(quote)?;
         (!inner.contains(quote)).then_some(inner)
@@ -226,7 +226,7 @@ mod tests {
             ("\"a'", "\"a'"),
             ("plain", "plain"),
         ] {
-            assert_eq!(unquoted(value), used, "{value}");
+            assert_eq!(strip_quotes(value), used, "{value}");
         }
     }
 }

@@ -39,12 +39,12 @@ use catalog::Locality;
 use cluster_state::join::seeds::JoinLineSource;
 pub use cluster_state::join::seeds::Seed;
 use discovery::{
-    docker::{EngineEndpoint, Naming},
+    docker::{EngineEndpoint, ServiceNaming},
     kubernetes::KubernetesConfig,
 };
 use keys::{
     key_file::GossipKeys,
-    token::{JoinToken, SEED_PORT},
+    token::{DEFAULT_SEED_PORT, JoinToken},
 };
 use net::http_client::without_credentials;
 pub use print::invalid_config_error;
@@ -55,7 +55,7 @@ use sys::text::{invisible, suggest::Vocabulary};
 use self::variables::*;
 pub use self::{
     flags::{AgentFlags, environment},
-    parse::HIDDEN,
+    parse::HIDDEN_PLACEHOLDER,
     planes::EnvoyConfig,
     reader::Reader,
     security::{ApiConfig, GossipSecurity},
@@ -64,7 +64,7 @@ pub use self::{
 };
 
 /// Prefix of sidecar's own environment variables.
-const PREFIX: &str = "SIDECAR_";
+const VARIABLE_PREFIX: &str = "SIDECAR_";
 
 /// Settings of the DNS server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,7 +124,7 @@ pub struct Config {
     /// `DOCKER_URL`.
     pub docker: EngineEndpoint,
     /// `SERVICES_NAMER` and related variables.
-    pub docker_naming: Naming,
+    pub docker_naming: ServiceNaming,
     /// `SIDECAR_DOCKER_HOLD`; `None` for no limit.
     pub docker_hold: Option<Duration>,
     /// `K8S_KUBE_API_IP` and related variables.
@@ -226,7 +226,7 @@ impl ConfigError {
             None => invisible::find(value)?.to_string(),
         };
         let expected = format!("visible text in UTF-8; {problem}");
-        Some(Self::new(name, HIDDEN, &expected))
+        Some(Self::new(name, HIDDEN_PLACEHOLDER, &expected))
     }
 }
 
@@ -247,7 +247,7 @@ impl Config {
     pub fn join_settings(&self) -> cluster_state::join::seeds::Seeds {
         cluster_state::join::seeds::Seeds {
             list: self.seeds.clone(),
-            line: self.line_source(),
+            line: self.join_line_source(),
             cluster_name: self.cluster_name.clone(),
             gossip_port: self.gossip_bind.port(),
             api_port: self.http_bind.port(),
@@ -255,7 +255,7 @@ impl Config {
     }
 
     /// Returns the source of the join line, if there is one.
-    pub fn line_source(&self) -> Option<JoinLineSource> {
+    pub fn join_line_source(&self) -> Option<JoinLineSource> {
         match (
             &self.gossip_security.keys,
             &self.setting(JOIN.name())?.origin,
@@ -291,10 +291,12 @@ impl Config {
         let token = reader.get(&JOIN);
         let gossip_port = reader.get(&BIND_PORT);
         let gossip_bind = SocketAddr::new(reader.get(&GOSSIP_BIND_IP), gossip_port);
-        let node_name = reader.node_name(hostname);
+        let node_name = reader.read_node_name(hostname);
         let seeds = reader.get(&SEEDS).into_iter();
         let mut config = Self {
-            seeds: seeds.map(|address| seed(address, gossip_port)).collect(),
+            seeds: seeds
+                .map(|address| seed_with_default_port(address, gossip_port))
+                .collect(),
             cluster_name: reader.get(&CLUSTER_NAME),
             locality: Locality {
                 zone: reader.get(&ZONE),
@@ -304,27 +306,27 @@ impl Config {
             exclude_ips: reader.get(&EXCLUDE_IPS),
             gossip_bind,
             http_bind: reader.get(&HTTP_BIND),
-            api: reader.api([hostname, &node_name]),
+            api: reader.read_api_config([hostname, &node_name]),
             node_name,
             state_dir: reader.get(&STATE_DIR),
             bind_ip: reader.get(&BIND_IP),
-            proxy: reader.data_plane(),
+            proxy: reader.read_data_plane(),
             control_group: reader.get(&CGROUP),
             proxy_threads: NonZeroUsize::new(reader.get(&PROXY_THREADS)),
             proxy_response_timeout: reader.get(&PROXY_RESPONSE_TIMEOUT),
             proxy_access_log: reader.get(&PROXY_ACCESS_LOG),
             private_clients: reader.get(&PRIVATE_CLIENTS),
-            haproxy: reader.haproxy(),
-            envoy: reader.envoy(),
+            haproxy: reader.read_haproxy_config(),
+            envoy: reader.read_envoy_config(),
             dns: DnsConfig {
                 bind: reader.get(&DNS_BIND),
                 ttl: reader.get(&DNS_TTL),
             },
-            discovery: reader.discovery(),
-            docker: reader.docker(),
-            docker_naming: reader.naming(),
+            discovery: reader.read_discovery(),
+            docker: reader.read_docker_endpoint(),
+            docker_naming: reader.read_service_naming(),
             docker_hold: reader.get(&DOCKER_HOLD),
-            kubernetes: reader.kubernetes(),
+            kubernetes: reader.read_kubernetes_config(),
             static_file: reader.get(&STATIC_CONFIG_FILE),
             listeners: reader.get(&LISTENERS_URLS),
             leave_on_stop: reader.get(&LEAVE_ON_STOP),
@@ -334,7 +336,7 @@ impl Config {
             push_pull_interval: reader.get(&PUSH_PULL_INTERVAL),
             handoff_queue_depth: reader.get(&HANDOFF_QUEUE_DEPTH),
             delegate_versions: reader.get(&GOSSIP_DELEGATE_VERSIONS),
-            gossip_security: reader.gossip_security(token),
+            gossip_security: reader.read_gossip_security(token),
             stats: reader.get(&STATS_ADDR),
             log_level: reader.get(&LOGGING_LEVEL),
             log_format: reader.get(&LOGGING_FORMAT),
@@ -350,7 +352,7 @@ impl Config {
             reader.require_key();
         }
         if reader.errors.is_empty() {
-            config.complete(reader);
+            config.apply_derived_settings(reader);
             return Ok(config);
         }
         Err(reader.errors)
@@ -358,7 +360,7 @@ impl Config {
 
     /// Adds the content of the join token, the printed settings, and the warnings about valid
     /// values.
-    fn complete(&mut self, mut reader: Reader<'_>) {
+    fn apply_derived_settings(&mut self, mut reader: Reader<'_>) {
         if let GossipKeys::Token(token) = &self.gossip_security.keys {
             for seed in seeds_of(token) {
                 if !self.seeds.contains(&seed) {
@@ -378,22 +380,24 @@ impl Config {
         self.settings.sort_by_key(|setting| position(setting.name));
         self.warnings.extend(reader.warnings);
         self.warnings.extend(self.gossip_security.warnings());
-        self.warnings.extend(self.unused_haproxy_settings());
-        let unreachable = self.unreachable_address().map(|error| error.to_string());
+        self.warnings.extend(self.unused_haproxy_settings_warning());
+        let unreachable = self
+            .unreachable_address_error()
+            .map(|error| error.to_string());
         self.warnings.extend(unreachable);
     }
 
     /// Returns an error if the advertised address is one that no other host can reach. A standalone
     /// agent still works with it. There is no error if gossip is bound to loopback too, as with
     /// several agents on one host.
-    pub fn unreachable_address(&self) -> Option<ConfigError> {
+    pub fn unreachable_address_error(&self) -> Option<ConfigError> {
         let advertised = self.advertise_ip.filter(IpAddr::is_loopback)?.to_string();
         let error = ConfigError::new(ADVERTISE_IP.name(), &advertised, parse::ADVERTISE_IP_FORMAT);
         (!self.gossip_bind.ip().is_loopback()).then_some(error)
     }
 
     /// Returns a warning about the settings for HAProxy, if another data plane is in use.
-    fn unused_haproxy_settings(&self) -> Option<String> {
+    fn unused_haproxy_settings_warning(&self) -> Option<String> {
         let mut names = Vec::from_iter(self.non_default_settings().map(|setting| setting.name));
         names.retain(|name| name.starts_with("HAPROXY_") && *name != HAPROXY_DISABLE.name());
         let names = names.join(", ");
@@ -405,10 +409,11 @@ impl Config {
 
 impl Reader<'_> {
     /// Reads the node name. If it defaults to the hostname, that must be a valid node name too.
-    fn node_name(&mut self, hostname: &str) -> String {
+    fn read_node_name(&mut self, hostname: &str) -> String {
         let mut name = self.get(&NODE_NAME);
         if !self.has_value(&NODE_NAME) {
-            name = self.accept(NODE_NAME.name(), hostname, parse::node_name(hostname));
+            name =
+                self.value_or_record_errors(NODE_NAME.name(), hostname, parse::node_name(hostname));
         }
         self.setting(&NODE_NAME).value = name.clone().unwrap_or_default();
         name.unwrap_or_default()
@@ -418,10 +423,12 @@ impl Reader<'_> {
 /// Returns the seeds in a join line.
 pub fn seeds_of(token: &JoinToken) -> Vec<Seed> {
     let addresses = token.seeds.iter().filter_map(|text| parse::host_port(text));
-    addresses.map(|address| seed(address, SEED_PORT)).collect()
+    addresses
+        .map(|address| seed_with_default_port(address, DEFAULT_SEED_PORT))
+        .collect()
 }
 
-fn seed((host, port): parse::HostPort, default_port: u16) -> Seed {
+fn seed_with_default_port((host, port): parse::HostPort, default_port: u16) -> Seed {
     let port = port.unwrap_or(default_port);
     Seed { host, port }
 }
@@ -429,21 +436,26 @@ fn seed((host, port): parse::HostPort, default_port: u16) -> Seed {
 /// Returns warnings about the names of variables: unknown, without effect, or deprecated.
 fn unknown_variable_warnings(environment: &BTreeMap<String, String>) -> Vec<String> {
     let mut warnings = Vec::new();
-    let is_known =
-        |name: &str| is_setting(name) || WITHOUT_EFFECT.contains(&name) || name == COMMAND_ADDRESS;
+    let is_known = |name: &str| {
+        is_setting(name) || IGNORED_GO_VARIABLES.contains(&name) || name == AGENT_ADDRESS_VARIABLE
+    };
     let own = VARIABLES.iter().map(|variable| variable.name);
-    let own: Vocabulary<'_> = own.filter(|name| name.starts_with(PREFIX)).collect();
+    let own: Vocabulary<'_> = own
+        .filter(|name| name.starts_with(VARIABLE_PREFIX))
+        .collect();
     for name in environment.keys().filter(|name| !is_known(name)) {
         let remedy = match own.closest(name) {
             Some(meant) => format!("did you mean {meant}?"),
-            None if name.starts_with(PREFIX) => "`sidecar help variables` lists all".to_owned(),
+            None if name.starts_with(VARIABLE_PREFIX) => {
+                "`sidecar help variables` lists all".to_owned()
+            }
             None => continue,
         };
         let name = name.escape_debug();
         warnings.push(format!("{name} is not a known setting; {remedy}"));
     }
     let is_set = |name: &&str| environment.contains_key(*name);
-    let unused = WITHOUT_EFFECT.iter().copied().filter(is_set);
+    let unused = IGNORED_GO_VARIABLES.iter().copied().filter(is_set);
     warnings.extend(unused.map(|name| format!("{name} of Go Sidecar has no effect; remove it")));
     if BIND_IP.variable.names().find(is_set) == Some("BIND_IP") {
         warnings.push("BIND_IP is deprecated; use SIDECAR_BIND_IP".to_owned());

@@ -1,6 +1,6 @@
 //! Parsers for the values of settings. No I/O.
 //!
-//! A parser returns [`Parsed`]. [`one`], [`optional`] and [`list`] build a parser from a
+//! A parser returns [`Parsed`]. [`single_value`], [`optional`] and [`list`] build a parser from a
 //! description of the expected format and a function that returns an `Option`.
 
 use std::{
@@ -14,7 +14,7 @@ use std::{
 use catalog::Locality;
 use discovery::{
     SourceName,
-    docker::{EngineEndpoint, Naming},
+    docker::{EngineEndpoint, ServiceNaming},
 };
 use drivers::{
     haproxy::{HaproxyMode, HaproxyPools},
@@ -28,13 +28,13 @@ use sys::text::values::{parse_bool, parse_duration, parse_int, parse_list};
 use tracing::Level;
 
 /// Placeholder for a secret.
-pub const HIDDEN: &str = "(hidden)";
+pub const HIDDEN_PLACEHOLDER: &str = "(hidden)";
 /// Expected format of the advertised address.
 pub(super) const ADVERTISE_IP_FORMAT: &str = "an IP address at which other hosts reach this one; 127.0.0.1 only if \
                                      SIDECAR_GOSSIP_BIND_IP is a loopback address, too";
 /// Maximum TTL of DNS records, in seconds. Clients may use a removed service for that long.
-const TTL_MAX: u32 = 60;
-const STATSD_PORT: u16 = 8125;
+const DNS_TTL_SECONDS_MAX: u32 = 60;
+const DEFAULT_STATSD_PORT: u16 = 8125;
 
 /// A value, or all reasons why its text is invalid.
 pub type Parsed<T> = Result<T, Vec<InvalidValue>>;
@@ -49,22 +49,22 @@ pub struct InvalidValue {
     pub(super) expected: String,
 }
 
-fn rejected(quoted: Option<&str>, expected: impl Into<String>) -> Vec<InvalidValue> {
+fn invalid_value(quoted: Option<&str>, expected: impl Into<String>) -> Vec<InvalidValue> {
     let (quoted, expected) = (quoted.map(str::to_owned), expected.into());
     vec![InvalidValue { quoted, expected }]
 }
 
-pub fn one<T>(text: &str, expected: &str, parse: impl Fn(&str) -> Option<T>) -> Parsed<T> {
-    parse(text).ok_or_else(|| rejected(None, expected))
+pub fn single_value<T>(text: &str, expected: &str, parse: impl Fn(&str) -> Option<T>) -> Parsed<T> {
+    parse(text).ok_or_else(|| invalid_value(None, expected))
 }
 
-/// Like [`one`]; an empty text means `None`.
+/// Like [`single_value`]; an empty text means `None`.
 pub fn optional<T>(
     text: &str,
     expected: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Parsed<Option<T>> {
-    unless_empty(text, |text| one(text, expected, &parse))
+    unless_empty(text, |text| single_value(text, expected, &parse))
 }
 
 pub(super) fn unless_empty<T>(text: &str, parse: impl Fn(&str) -> Parsed<T>) -> Parsed<Option<T>> {
@@ -79,19 +79,19 @@ pub(super) fn list<T>(text: &str, expected: &str, parse: fn(&str) -> Option<T>) 
         // `@` may still contain part of one.
         let quoted = match item.rsplit_once('@') {
             Some((_, host)) => &format!("…@{host}"),
-            None if text.contains('@') => HIDDEN,
+            None if text.contains('@') => HIDDEN_PLACEHOLDER,
             None => &item,
         };
         match parse(&item) {
             Some(parsed) => items.push(parsed),
-            None => rejections.extend(rejected(Some(quoted), expected)),
+            None => rejections.extend(invalid_value(Some(quoted), expected)),
         }
     }
     rejections.is_empty().then_some(items).ok_or(rejections)
 }
 
 /// Parses a list that is valid only as a whole.
-fn items<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Vec<T>> {
+fn parse_all_items<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Vec<T>> {
     parse_list(text).iter().map(|item| parse(item)).collect()
 }
 
@@ -118,7 +118,7 @@ pub fn optional_text<T: for<'a> From<&'a str>>(text: &str) -> Parsed<Option<T>> 
 
 /// Returns the text itself if it `is_valid`.
 fn accept_if<T: for<'a> From<&'a str>>(text: &str, is_valid: bool, expected: &str) -> Parsed<T> {
-    one(text, expected, |text| is_valid.then(|| text.into()))
+    single_value(text, expected, |text| is_valid.then(|| text.into()))
 }
 
 pub(super) fn bounded_string(text: &str, bytes_max: usize) -> Parsed<String> {
@@ -127,7 +127,7 @@ pub(super) fn bounded_string(text: &str, bytes_max: usize) -> Parsed<String> {
 }
 
 /// Parses a value without whitespace, for use in HAProxy's configuration or in a command.
-pub(super) fn word(text: &str) -> Parsed<String> {
+pub(super) fn single_word(text: &str) -> Parsed<String> {
     let is_word = !text.contains(|char: char| char.is_control() || char.is_whitespace());
     accept_if(text, is_word, "text without spaces or control characters")
 }
@@ -149,7 +149,7 @@ pub(super) fn absolute_path(text: &str) -> Parsed<Option<PathBuf>> {
 pub(super) fn secret_path(text: &str) -> Parsed<Option<PathBuf>> {
     let expected = "the path of the file, not its content";
     match text.contains("-----BEGIN ") {
-        true => Err(rejected(Some(HIDDEN), expected)),
+        true => Err(invalid_value(Some(HIDDEN_PLACEHOLDER), expected)),
         false => optional_text(text),
     }
 }
@@ -168,13 +168,13 @@ pub(super) fn locality_name(text: &str) -> Parsed<String> {
 }
 
 pub(super) fn boolean(text: &str) -> Parsed<bool> {
-    one(text, "true or false", parse_bool)
+    single_value(text, "true or false", parse_bool)
 }
 
 pub(super) fn number<T: TryFrom<u64>>(text: &str, range: RangeInclusive<u64>) -> Parsed<T> {
     let expected = format!("a whole number from {} to {}", range.start(), range.end());
     let number = parse_int(text).filter(|number| range.contains(number));
-    one(text, &expected, |_| number?.try_into().ok())
+    single_value(text, &expected, |_| number?.try_into().ok())
 }
 
 pub(super) fn port(text: &str) -> Parsed<u16> {
@@ -182,7 +182,7 @@ pub(super) fn port(text: &str) -> Parsed<u16> {
 }
 
 pub(super) fn duration(text: &str) -> Parsed<Duration> {
-    one(text, "a duration such as 20s, 1m30s or 0", parse_duration)
+    single_value(text, "a duration such as 20s, 1m30s or 0", parse_duration)
 }
 
 /// Parses a duration; zero means no limit.
@@ -192,7 +192,7 @@ pub(super) fn time_limit(text: &str) -> Parsed<Option<Duration>> {
 
 pub(super) fn interval(text: &str) -> Parsed<Duration> {
     let parse = |text: &str| parse_duration(text).filter(|interval| interval.as_millis() > 0);
-    one(
+    single_value(
         text,
         "a duration of at least 1ms such as 200ms or 1s",
         parse,
@@ -202,11 +202,11 @@ pub(super) fn interval(text: &str) -> Parsed<Duration> {
 pub(super) fn ttl(text: &str) -> Option<u32> {
     let ttl = parse_duration(text).filter(|ttl| ttl.subsec_nanos() == 0)?;
     let seconds = ttl.as_secs().try_into().ok()?;
-    (seconds <= TTL_MAX).then_some(seconds)
+    (seconds <= DNS_TTL_SECONDS_MAX).then_some(seconds)
 }
 
 /// Parses an address that is neither a multicast address nor the broadcast address.
-pub(super) fn unicast(text: &str) -> Option<IpAddr> {
+pub(super) fn unicast_ip(text: &str) -> Option<IpAddr> {
     from_str(text).filter(is_unicast)
 }
 
@@ -219,12 +219,12 @@ fn is_unicast(ip: &IpAddr) -> bool {
 }
 
 pub(super) fn advertised_ip(text: &str) -> Parsed<Option<IpAddr>> {
-    let parse = |text: &str| unicast(text).filter(|ip| !ip.is_unspecified());
+    let parse = |text: &str| unicast_ip(text).filter(|ip| !ip.is_unspecified());
     optional(text, ADVERTISE_IP_FORMAT, parse)
 }
 
 pub(super) fn service_ip(text: &str) -> Parsed<IpAddr> {
-    let ip = optional(text, "an IP address for this host", unicast)?;
+    let ip = optional(text, "an IP address for this host", unicast_ip)?;
     Ok(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)))
 }
 
@@ -233,7 +233,7 @@ pub(super) fn subnets(text: &str) -> Parsed<Vec<Subnet>> {
     list(text, expected, from_str)
 }
 
-pub(super) fn named_clients(text: &str) -> Parsed<Vec<AllowedClient>> {
+pub(super) fn allowed_clients(text: &str) -> Parsed<Vec<AllowedClient>> {
     let expected = "names of interfaces such as virbr0 or tap*, networks such as \
                     10.0.0.0/8 without host bits, or addresses";
     list(text, expected, |item| match item.parse::<Subnet>() {
@@ -277,7 +277,7 @@ pub(super) fn seeds(text: &str) -> Parsed<Vec<HostPort>> {
 
 pub(super) fn statsd_server(text: &str) -> Parsed<Option<(String, u16)>> {
     let server = optional(text, "HOST:PORT of a statsd server", host_port)?;
-    Ok(server.map(|(host, port)| (host, port.unwrap_or(STATSD_PORT))))
+    Ok(server.map(|(host, port)| (host, port.unwrap_or(DEFAULT_STATSD_PORT))))
 }
 
 pub(super) fn api_hosts(text: &str) -> Parsed<Vec<String>> {
@@ -294,14 +294,14 @@ pub(super) fn urls(text: &str) -> Parsed<Vec<String>> {
 
 pub(super) fn join_token(text: &str) -> Parsed<Option<JoinToken>> {
     let expected = "the line that `sidecar join-token` prints";
-    let reject = |problem| rejected(None, format!("{expected}; {problem}"));
+    let reject = |problem| invalid_value(None, format!("{expected}; {problem}"));
     unless_empty(text, |text| JoinToken::parse(text).map_err(reject))
 }
 
 pub(super) fn keyring(text: &str) -> Parsed<Keyring> {
     let expected = "16, 24 or 32 bytes in base64, as printed by `sidecar keygen`; \
                     separate several keys with commas";
-    let reject = |problem: String| rejected(None, format!("{expected}; {problem}"));
+    let reject = |problem: String| invalid_value(None, format!("{expected}; {problem}"));
     let keys = (1..).zip(parse_list(text)).map(|(number, key)| {
         parse_key(&key).map_err(|problem| reject(format!("number {number} is {problem}")))
     });
@@ -309,17 +309,18 @@ pub(super) fn keyring(text: &str) -> Parsed<Keyring> {
     Keyring::from_keys(keys?).map_err(|problem| reject(problem.to_string()))
 }
 
-pub(super) fn versions(text: &str) -> Parsed<[u8; 3]> {
+pub(super) fn delegate_versions(text: &str) -> Parsed<[u8; 3]> {
     let expected = "three numbers from 0 to 255: min,max,current, with min <= current <= max";
-    one(text, expected, |text| {
-        let versions @ [min, max, current]: [u8; 3] = items(text, from_str)?.try_into().ok()?;
+    single_value(text, expected, |text| {
+        let versions @ [min, max, current]: [u8; 3] =
+            parse_all_items(text, from_str)?.try_into().ok()?;
         (min..=max).contains(&current).then_some(versions)
     })
 }
 
 pub(super) fn data_plane(text: &str) -> Parsed<DataPlaneKind> {
     let names = DataPlaneKind::ALL.map(DataPlaneKind::name);
-    one(
+    single_value(
         text,
         &format!("one of {}", names.join(", ")),
         DataPlaneKind::from_name,
@@ -332,12 +333,12 @@ pub(super) fn haproxy_mode(text: &str) -> Parsed<Option<HaproxyMode>> {
         "auto" => Ok(None),
         "classic" => Ok(Some(HaproxyMode::Classic)),
         "runtime" => Ok(Some(HaproxyMode::Runtime)),
-        _ => Err(rejected(None, "auto, classic or runtime")),
+        _ => Err(invalid_value(None, "auto, classic or runtime")),
     }
 }
 
 pub(super) fn port_ranges(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
-    let ranges = items(text, |range| {
+    let ranges = parse_all_items(text, |range| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let (first, last) = (non_zero(from_str(first)?)?, from_str(last)?);
         (first <= last).then_some(first..=last)
@@ -345,13 +346,13 @@ pub(super) fn port_ranges(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
     ranges.filter(|ranges| !ranges.is_empty())
 }
 
-pub(super) fn pools(text: &str) -> Option<HaproxyPools> {
-    let [http, tcp]: [u16; 2] = items(text, from_str)?.try_into().ok()?;
+pub(super) fn haproxy_pools(text: &str) -> Option<HaproxyPools> {
+    let [http, tcp]: [u16; 2] = parse_all_items(text, from_str)?.try_into().ok()?;
     let is_valid = (1..=HaproxyPools::MAX).contains(&http.max(tcp));
     is_valid.then_some(HaproxyPools { http, tcp })
 }
 
-pub(super) fn sources(text: &str) -> Parsed<Vec<SourceName>> {
+pub(super) fn discovery_sources(text: &str) -> Parsed<Vec<SourceName>> {
     list(
         text,
         "docker, static or kubernetes_api",
@@ -361,32 +362,33 @@ pub(super) fn sources(text: &str) -> Parsed<Vec<SourceName>> {
 
 /// Validates the URL of a Docker daemon. It stays a string, as its meaning depends on the TLS
 /// settings.
-pub(super) fn engine_url(text: &str) -> Parsed<String> {
+pub(super) fn docker_url(text: &str) -> Parsed<String> {
     let expected = "unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT";
     accept_if(text, EngineEndpoint::parse(text).is_ok(), expected)
 }
 
 /// Parses `SERVICES_NAMER`, and returns whether service names come from a regex.
-pub(super) fn is_regex(text: &str) -> Parsed<bool> {
+pub(super) fn namer_is_regex(text: &str) -> Parsed<bool> {
     match text {
         "docker_label" | "regex" => Ok(text == "regex"),
-        _ => Err(rejected(None, "docker_label or regex")),
+        _ => Err(invalid_value(None, "docker_label or regex")),
     }
 }
 
-pub(super) fn name_pattern(text: &str) -> Parsed<Naming> {
+pub(super) fn name_pattern(text: &str) -> Parsed<ServiceNaming> {
     let expected = "a regular expression with a group, such as ^/(.+)(-[0-9a-z]{7,14})$";
-    Naming::pattern(text).map_err(|reason| rejected(None, format!("{expected}: {reason}")))
+    ServiceNaming::from_pattern(text)
+        .map_err(|reason| invalid_value(None, format!("{expected}: {reason}")))
 }
 
 /// Parses Go Sidecar's log levels, and the aliases of its logging library.
-pub fn level(text: &str) -> Parsed<Level> {
+pub fn log_level(text: &str) -> Parsed<Level> {
     match text.to_ascii_lowercase().as_str() {
         "trace" => Ok(Level::TRACE),
         "debug" => Ok(Level::DEBUG),
         "info" => Ok(Level::INFO),
         "warn" | "warning" => Ok(Level::WARN),
         "error" | "fatal" | "panic" => Ok(Level::ERROR),
-        _ => Err(rejected(None, "debug, info, warn or error")),
+        _ => Err(invalid_value(None, "debug, info, warn or error")),
     }
 }

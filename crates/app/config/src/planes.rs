@@ -11,7 +11,7 @@ use super::{Reader, parse::boolean, variables::*};
 
 /// Variables that only the HAProxy data plane uses. Setting any of them selects that data plane by
 /// default.
-const IMPLYING_HAPROXY: &[&str] = &[
+const VARIABLES_IMPLYING_HAPROXY: &[&str] = &[
     HAPROXY_TEMPLATE_FILE.name(),
     HAPROXY_CONFIG_FILE.name(),
     HAPROXY_PID_FILE.name(),
@@ -19,7 +19,7 @@ const IMPLYING_HAPROXY: &[&str] = &[
     HAPROXY_VERIFY_COMMAND.name(),
 ];
 /// Go Sidecar's variables that imply an Envoy on this host.
-const IMPLYING_ENVOY: &[&str] = &[
+const VARIABLES_IMPLYING_ENVOY: &[&str] = &[
     ENVOY_USE_GRPC_API.name(),
     ENVOY_GRPC_PORT.name(),
     ENVOY_BIND_IP.name(),
@@ -47,14 +47,14 @@ impl Reader<'_> {
     /// Returns the data plane. Unless `SIDECAR_PROXY` is set, Go Sidecar's `HAPROXY_DISABLE`
     /// implies that another proxy serves the ports, and HAProxy settings imply the HAProxy data
     /// plane.
-    pub(super) fn data_plane(&mut self) -> DataPlaneKind {
+    pub(super) fn read_data_plane(&mut self) -> DataPlaneKind {
         let (kind, is_disabled) = (self.get(&PROXY), self.get(&HAPROXY_DISABLE));
         let text = |name: &str| self.environment.get(name).map_or("", String::as_str);
         let first_set =
             |names: &[&'static str]| names.iter().copied().find(|name| !text(name).is_empty());
         let serves_xds = boolean(text(ENVOY_USE_GRPC_API.name())).unwrap_or(true);
-        let envoy = first_set(IMPLYING_ENVOY).filter(|_| serves_xds);
-        let (name, source) = match (envoy, first_set(IMPLYING_HAPROXY)) {
+        let envoy = first_set(VARIABLES_IMPLYING_ENVOY).filter(|_| serves_xds);
+        let (name, source) = match (envoy, first_set(VARIABLES_IMPLYING_HAPROXY)) {
             (Some(source), _) if is_disabled => ("envoy", source),
             (None, _) if is_disabled => ("none", HAPROXY_DISABLE.name()),
             (_, Some(source)) => ("haproxy", source),
@@ -64,7 +64,7 @@ impl Reader<'_> {
             .unwrap_or(kind)
     }
 
-    pub fn haproxy(&mut self) -> HaproxyConfig {
+    pub fn read_haproxy_config(&mut self) -> HaproxyConfig {
         let mode = self.get(&HAPROXY_MODE);
         let template_file = self.get(&HAPROXY_TEMPLATE_FILE);
         let reload_command = self.get(&HAPROXY_RELOAD_COMMAND);
@@ -91,7 +91,7 @@ impl Reader<'_> {
         }
     }
 
-    pub(super) fn envoy(&mut self) -> EnvoyConfig {
+    pub(super) fn read_envoy_config(&mut self) -> EnvoyConfig {
         EnvoyConfig {
             use_grpc_api: self.get(&ENVOY_USE_GRPC_API),
             grpc_port: self.get(&ENVOY_GRPC_PORT),

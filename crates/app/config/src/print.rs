@@ -7,10 +7,13 @@ use problem::{Finding, shell_quote};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Config, ConfigError, HIDDEN, Setting, ValueOrigin, user_directories, variables::find};
+use super::{
+    Config, ConfigError, HIDDEN_PLACEHOLDER, Setting, ValueOrigin, user_directories,
+    variables::find_variable,
+};
 
 /// Width of the title and of the closing line, in characters.
-const WIDTH: usize = 50;
+const BANNER_WIDTH: usize = 50;
 
 impl Config {
     /// Returns the setting of a variable.
@@ -40,13 +43,16 @@ impl Config {
     }
 
     /// Returns the lines that `sidecar config` prints.
-    pub fn lines(&self) -> Vec<String> {
-        let mut lines = vec![format!("{:-<WIDTH$}", "Sidecar ")];
+    pub fn display_lines(&self) -> Vec<String> {
+        let mut lines = vec![format!("{:-<BANNER_WIDTH$}", "Sidecar ")];
         for setting in &self.settings {
             let (name, value) = (setting.name, &setting.value);
-            lines.push(format!("  * {name}: {value} ({})", origin(setting)));
+            lines.push(format!(
+                "  * {name}: {value} ({})",
+                describe_origin(setting)
+            ));
         }
-        lines.push("-".repeat(WIDTH));
+        lines.push("-".repeat(BANNER_WIDTH));
         lines
     }
 }
@@ -68,13 +74,15 @@ impl fmt::Debug for Setting {
 impl Setting {
     /// Returns whether the value is the default.
     pub fn is_default(&self) -> bool {
-        find(self.name).is_some_and(|variable| variable.default == self.value)
+        find_variable(self.name).is_some_and(|variable| variable.default == self.value)
     }
 
     /// Returns the value for the API, with commands hidden.
     pub fn public_value(&self) -> &str {
-        if find(self.name).is_some_and(|variable| variable.is_command) && !self.value.is_empty() {
-            return HIDDEN;
+        if find_variable(self.name).is_some_and(|variable| variable.is_command)
+            && !self.value.is_empty()
+        {
+            return HIDDEN_PLACEHOLDER;
         }
         &self.value
     }
@@ -85,10 +93,10 @@ impl Setting {
     }
 }
 
-fn origin(setting: &Setting) -> String {
+fn describe_origin(setting: &Setting) -> String {
     match &setting.origin {
         ValueOrigin::Default => "default".to_owned(),
-        ValueOrigin::UserDirectory => user_directories::ORIGIN.to_owned(),
+        ValueOrigin::UserDirectory => user_directories::ORIGIN_LABEL.to_owned(),
         ValueOrigin::Variable(name) if *name == setting.name => "environment".to_owned(),
         ValueOrigin::Variable(name) => format!("environment, {name}"),
         ValueOrigin::Flag(flag) => format!("--{flag}"),
@@ -96,12 +104,12 @@ fn origin(setting: &Setting) -> String {
     }
 }
 
-fn settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<schema::Setting> {
+fn api_settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<schema::Setting> {
     let settings = config.settings.iter();
     let settings = settings.map(|setting| schema::Setting {
         name: setting.name.to_owned(),
         value: value(setting).to_owned(),
-        source: origin(setting),
+        source: describe_origin(setting),
     });
     settings.collect()
 }
@@ -112,7 +120,7 @@ fn settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<schema::Se
 pub fn settings_response(config: &Config) -> String {
     let directory = std::env::current_dir().ok();
     schema::encode(&schema::Settings {
-        settings: settings(config, Setting::public_value),
+        settings: api_settings(config, Setting::public_value),
         warnings: config.warnings.clone(),
         directory: directory.map(|path| path.display().to_string()),
         network: network_namespace(),
@@ -130,14 +138,14 @@ pub fn network_namespace() -> Option<String> {
 /// Returns the configuration as JSON: `valid`, and with it every setting with its origin, the
 /// warnings and the comparison with the running agent (`null` if there is none), or all errors.
 /// `service` has the findings about the settings of the systemd service, if there are any.
-pub fn json(
+pub fn config_report_json(
     outcome: &Result<Config, Vec<ConfigError>>,
     running: Option<&impl Serialize>,
     service: &[Finding],
 ) -> String {
     let mut document = match outcome {
         Ok(config) => {
-            let settings = settings(config, |setting| &setting.value);
+            let settings = api_settings(config, |setting| &setting.value);
             json!({
                 "valid": true, "settings": settings, "warnings": config.warnings, "running": running,
             })
@@ -150,17 +158,17 @@ pub fn json(
     format!("{document:#}")
 }
 
-pub const UNUSABLE: &str = "the configuration is not usable";
+pub const INVALID_CONFIG_MESSAGE: &str = "the configuration is not usable";
 
 /// Returns the error that lists invalid settings.
 pub fn invalid_config_error(errors: &[ConfigError]) -> anyhow::Error {
     anyhow::anyhow!(
-        "{UNUSABLE}:{}",
-        indented(errors.iter().map(ToString::to_string))
+        "{INVALID_CONFIG_MESSAGE}:{}",
+        indent_lines(errors.iter().map(ToString::to_string))
     )
 }
 
 /// Formats `lines` as the indented continuation lines of an error message.
-pub fn indented(lines: impl Iterator<Item = String>) -> String {
+pub fn indent_lines(lines: impl Iterator<Item = String>) -> String {
     lines.map(|line| format!("\n  {line}")).collect()
 }

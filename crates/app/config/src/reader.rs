@@ -7,7 +7,7 @@ use net::http_client::without_credentials;
 use sys::subprocess::command::SECRET_VARIABLES;
 
 use super::{
-    ConfigError, Flags, HIDDEN, Setting, ValueOrigin,
+    ConfigError, Flags, HIDDEN_PLACEHOLDER, Setting, ValueOrigin,
     parse::Parsed,
     row::{Row, Variable},
 };
@@ -48,7 +48,7 @@ impl<'a> Reader<'a> {
     /// a recorded setting or in an error.
     pub fn get<T>(&mut self, row: &Row<T>) -> T {
         let Variable { name, default, .. } = row.variable;
-        let (mut text, given_as, origin) = self.find(&row.variable);
+        let (mut text, given_as, origin) = self.find_raw_value(&row.variable);
         if let Some(error) = ConfigError::for_invalid_character(&given_as, &text) {
             self.errors.push(error);
             text = default.to_owned();
@@ -60,8 +60,10 @@ impl<'a> Reader<'a> {
                 .iter()
                 .any(|name| text.contains(&format!("{name}=")));
         let value = match &*text {
-            _ if has_secret => HIDDEN.to_owned(),
-            _ if SECRET_VARIABLES.contains(&name) && !text.is_empty() => HIDDEN.to_owned(),
+            _ if has_secret => HIDDEN_PLACEHOLDER.to_owned(),
+            _ if SECRET_VARIABLES.contains(&name) && !text.is_empty() => {
+                HIDDEN_PLACEHOLDER.to_owned()
+            }
             // Strip credentials only from URLs: a regex may also contain a colon and an `@`.
             url if url.contains("://") => without_credentials(url),
             text => text.to_owned(),
@@ -83,7 +85,7 @@ impl<'a> Reader<'a> {
         {
             self.report_comment(&given_as, &mut parsed);
         }
-        let parsed = self.accept(&given_as, &value, parsed);
+        let parsed = self.value_or_record_errors(&given_as, &value, parsed);
         self.settings.push(Setting {
             name,
             value,
@@ -104,7 +106,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the effective text, the name of the flag or variable that holds it, and its origin.
-    fn find(&self, variable: &Variable) -> (String, String, ValueOrigin) {
+    fn find_raw_value(&self, variable: &Variable) -> (String, String, ValueOrigin) {
         let flag = variable.flag_name();
         if let Some(values) = self.flags.get(flag) {
             return (
@@ -129,15 +131,20 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns a parsed value, or records why `text` is invalid.
-    pub(super) fn accept<T>(&mut self, name: &str, text: &str, parsed: Parsed<T>) -> Option<T> {
+    pub(super) fn value_or_record_errors<T>(
+        &mut self,
+        name: &str,
+        text: &str,
+        parsed: Parsed<T>,
+    ) -> Option<T> {
         for rejection in parsed.as_ref().err().into_iter().flatten() {
             let quoted = rejection.quoted.as_deref().unwrap_or(text);
-            self.reject(name, quoted, &rejection.expected);
+            self.record_error(name, quoted, &rejection.expected);
         }
         parsed.ok()
     }
 
-    pub(super) fn reject(&mut self, name: &str, value: &str, expected: &str) {
+    pub(super) fn record_error(&mut self, name: &str, value: &str, expected: &str) {
         let error = ConfigError::new(name, &without_credentials(value), expected);
         self.errors.push(error);
     }

@@ -84,7 +84,7 @@ impl<T> Row<T> {
         self
     }
 
-    pub(super) const fn companion(mut self, name: &'static str) -> Self {
+    pub(super) const fn companion_variable(mut self, name: &'static str) -> Self {
         self.variable.companion = Some(name);
         self
     }
@@ -112,7 +112,7 @@ impl<T> Row<T> {
         self
     }
 
-    pub(super) const fn command(mut self) -> Self {
+    pub(super) const fn shell_command(mut self) -> Self {
         self.variable.is_command = true;
         self
     }

@@ -6,7 +6,7 @@ use api::{api_tokens::TokenSource, http::TlsFiles};
 use keys::{key_file::GossipKeys, token::JoinToken};
 use memberlist::Subnet;
 
-use super::{HIDDEN, Reader, row::Row, variables::*};
+use super::{HIDDEN_PLACEHOLDER, Reader, row::Row, variables::*};
 
 /// Access control and TLS of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,15 +44,15 @@ pub struct GossipSecurity {
 }
 
 impl Reader<'_> {
-    pub(super) fn api(&mut self, own_names: [&str; 2]) -> ApiConfig {
-        let tokens = match self.secret(&API_TOKEN, &API_TOKEN_FILE) {
+    pub(super) fn read_api_config(&mut self, own_names: [&str; 2]) -> ApiConfig {
+        let tokens = match self.read_secret_or_file(&API_TOKEN, &API_TOKEN_FILE) {
             (Some(tokens), _) => TokenSource::Given(tokens),
             (None, file) => file.map_or(TokenSource::None, TokenSource::File),
         };
         let token_reads = self.get(&API_TOKEN_READS);
         if token_reads && !self.has_value(&API_TOKEN) && !self.has_value(&API_TOKEN_FILE) {
             let expected = "false, or a token in SIDECAR_API_TOKEN or SIDECAR_API_TOKEN_FILE";
-            self.reject(API_TOKEN_READS.name(), "true", expected);
+            self.record_error(API_TOKEN_READS.name(), "true", expected);
         }
         let mut names = vec!["localhost".to_owned()];
         for name in own_names.map(str::to_lowercase) {
@@ -68,11 +68,11 @@ impl Reader<'_> {
             page: self.get(&UI_DIR),
             profiler: self.get(&PROFILER),
             names,
-            tls: self.tls_files(),
+            tls: self.read_tls_files(),
         }
     }
 
-    fn tls_files(&mut self) -> Option<TlsFiles> {
+    fn read_tls_files(&mut self) -> Option<TlsFiles> {
         let (certificate, key) = (self.get(&API_TLS_CERT), self.get(&API_TLS_KEY));
         for (given, other) in [(API_TLS_CERT, API_TLS_KEY), (API_TLS_KEY, API_TLS_CERT)] {
             if self.has_value(&given) && !self.has_value(&other) {
@@ -80,28 +80,28 @@ impl Reader<'_> {
                     "a PEM file, because {} is set: set both or neither",
                     given.name()
                 );
-                self.reject(other.name(), "", &expected);
+                self.record_error(other.name(), "", &expected);
             }
         }
         let (certificate, key) = certificate.zip(key)?;
         Some(TlsFiles { certificate, key })
     }
 
-    pub(super) fn gossip_security(&mut self, token: Option<JoinToken>) -> GossipSecurity {
+    pub(super) fn read_gossip_security(&mut self, token: Option<JoinToken>) -> GossipSecurity {
         let mut is_private = self.get(&PRIVATE);
         if token.as_ref().is_some_and(|token| token.is_private) {
             is_private |= self
                 .set_implied_default(&PRIVATE, "true", JOIN.name())
                 .is_some();
         }
-        let keys = match self.secret(&GOSSIP_KEY, &GOSSIP_KEY_FILE) {
+        let keys = match self.read_secret_or_file(&GOSSIP_KEY, &GOSSIP_KEY_FILE) {
             (Some(keyring), _) => GossipKeys::Given(keyring),
             (None, file) => file.map_or(GossipKeys::None, GossipKeys::File),
         };
         let has_file = self.has_value(&GOSSIP_KEY_FILE) && !self.has_value(&GOSSIP_KEY);
         if token.is_some() && (has_file || keys != GossipKeys::None) {
             let expected = "no value while SIDECAR_GOSSIP_KEY or SIDECAR_GOSSIP_KEY_FILE is set: keep one of them";
-            self.reject(JOIN.name(), HIDDEN, expected);
+            self.record_error(JOIN.name(), HIDDEN_PLACEHOLDER, expected);
         }
         GossipSecurity {
             keys: token.map_or(keys, GossipKeys::Token),
@@ -119,12 +119,16 @@ impl Reader<'_> {
         let has_key = self.has_value(&GOSSIP_KEY) || self.has_value(&GOSSIP_KEY_FILE);
         if !has_key && !self.has_value(&JOIN) {
             let expected = "a gossip key as well: start the agent with the line that `sidecar join-token --private` prints";
-            self.reject(PRIVATE.name(), "true", expected);
+            self.record_error(PRIVATE.name(), "true", expected);
         }
     }
 
     /// Reads a secret and the path of a file that holds it; at most one of them may be set.
-    fn secret<T>(&mut self, secret: &Row<T>, file: &Row<Option<PathBuf>>) -> (T, Option<PathBuf>) {
+    fn read_secret_or_file<T>(
+        &mut self,
+        secret: &Row<T>,
+        file: &Row<Option<PathBuf>>,
+    ) -> (T, Option<PathBuf>) {
         let error_count = self.errors.len();
         let value = self.get(secret);
         if !self.has_value(secret) {
@@ -138,7 +142,7 @@ impl Reader<'_> {
             let name = secret.name();
             let expected = format!("no value while {name} is set: keep one of the two");
             let path = path.as_ref().and_then(|path| path.to_str());
-            self.reject(file.name(), path.unwrap_or(HIDDEN), &expected);
+            self.record_error(file.name(), path.unwrap_or(HIDDEN_PLACEHOLDER), &expected);
         }
         self.errors.extend(format_errors);
         (value, None)

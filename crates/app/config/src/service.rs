@@ -11,20 +11,20 @@ use problem::{Problem, shell_quote};
 use sys::text::{invisible, suggest::Vocabulary};
 
 use super::{
-    Config, ConfigError, Flags, HIDDEN, ResolvePurpose, UserDirectories, ValueOrigin,
+    Config, ConfigError, Flags, HIDDEN_PLACEHOLDER, ResolvePurpose, UserDirectories, ValueOrigin,
     environment_file::{Entry, EntryContent, is_variable_name, parse},
     flags::normalise_values,
-    stored_line::ReadLine,
+    stored_line::JoinLineReader,
     unknown_variable_warnings,
     variables::{GOSSIP_KEY, GOSSIP_KEY_FILE, JOIN, VARIABLES, is_setting},
 };
 
 /// The `part` (component name) of this module's problems, and their step name in `sidecar doctor`.
-pub const PART: &str = "settings-file";
+pub const PROBLEM_COMPONENT: &str = "settings-file";
 /// The command that applies a changed file.
 pub const RESTART_COMMAND: &str = "sudo systemctl restart sidecar";
 /// Variables that give an agent a key.
-const KEY_VARIABLES: [&str; 3] = [JOIN.name(), GOSSIP_KEY.name(), GOSSIP_KEY_FILE.name()];
+const GOSSIP_KEY_VARIABLES: [&str; 3] = [JOIN.name(), GOSSIP_KEY.name(), GOSSIP_KEY_FILE.name()];
 /// Maximum number of reported lines.
 const PROBLEMS_MAX: usize = 32;
 
@@ -105,17 +105,18 @@ impl ServiceSettings {
                 reason,
             };
             match reason {
-                _ if KEY_VARIABLES.contains(&variable) => self.ignored_keys.push(ignored),
+                _ if GOSSIP_KEY_VARIABLES.contains(&variable) => self.ignored_keys.push(ignored),
                 // Commented-out and overridden lines are intentional; a non-text file is reported
                 // as a whole.
                 IgnoreReason::Comment | IgnoreReason::Replaced(_) | IgnoreReason::NoText(_) => {}
-                _ => self.line_problems.push(ignored.problem().into_warning()),
+                _ => self.line_problems.push(ignored.to_problem().into_warning()),
             }
         }
         if let Some(number) = rejected_at {
-            let problem = Problem::failed(PART, format!("systemd ignores all of {path}"))
-                .because(format!("line {number} is not UTF-8 text"))
-                .fix("save the file as UTF-8, and restart the service");
+            let problem =
+                Problem::failed(PROBLEM_COMPONENT, format!("systemd ignores all of {path}"))
+                    .because(format!("line {number} is not UTF-8 text"))
+                    .fix("save the file as UTF-8, and restart the service");
             return self.line_problems.insert(0, problem);
         }
         for Entry { lines, content } in entries {
@@ -133,13 +134,16 @@ impl ServiceSettings {
             false => unknown_variable_warnings(&BTreeMap::from([(name.clone(), String::new())])),
         };
         if let Some(warning) = unknown.first() {
-            let problem = Problem::warning(PART, format!("{place} has no effect"));
+            let problem = Problem::warning(PROBLEM_COMPONENT, format!("{place} has no effect"));
             return self.line_problems.push(problem.because(warning));
         }
         if is_setting(&name) && value.starts_with('$') {
-            let problem = Problem::warning(PART, format!("{place}: {name} begins with `$`"))
-                .because("systemd does not expand variables or commands in this file")
-                .fix("write the value itself, and restart the service");
+            let problem = Problem::warning(
+                PROBLEM_COMPONENT,
+                format!("{place}: {name} begins with `$`"),
+            )
+            .because("systemd does not expand variables or commands in this file")
+            .fix("write the value itself, and restart the service");
             self.line_problems.push(problem);
         }
         self.places.insert(name.clone(), place);
@@ -153,7 +157,7 @@ impl ServiceSettings {
 
     /// Returns where the gossip key that the service receives is set.
     pub fn effective_key_location(&self) -> Option<&str> {
-        let name = KEY_VARIABLES
+        let name = GOSSIP_KEY_VARIABLES
             .into_iter()
             .find(|name| self.has_value(name))?;
         Some(self.location_of(name))
@@ -187,11 +191,11 @@ impl ServiceSettings {
     pub fn resolve(
         &self,
         hostname: &str,
-        read_line: ReadLine<'_>,
+        read_line: JoinLineReader<'_>,
     ) -> Result<Config, Vec<ConfigError>> {
         let mut variables = normalise_values(self.variables.clone());
         variables.retain(|name, value| !is_key_for_unknown_name(name, value));
-        let mut outcome = Config::resolve_with_line(
+        let mut outcome = Config::resolve_with_join_line(
             ResolvePurpose::Agent,
             &Flags::new(),
             &variables,
@@ -200,7 +204,7 @@ impl ServiceSettings {
             read_line,
         );
         for error in outcome.as_mut().err().into_iter().flatten() {
-            HIDDEN.clone_into(&mut error.value);
+            HIDDEN_PLACEHOLDER.clone_into(&mut error.value);
         }
         for setting in outcome.iter_mut().flat_map(|config| &mut config.settings) {
             if let ValueOrigin::Variable(name) = &setting.origin {
@@ -220,7 +224,7 @@ impl ServiceSettings {
                 ),
                 false => (format!("the service has no usable {name}"), "set it"),
             };
-            Problem::failed(PART, what)
+            Problem::failed(PROBLEM_COMPONENT, what)
                 .because(format!("expected {expected}"))
                 .fix(format!("{remedy}, and restart the service"))
         });
@@ -236,7 +240,7 @@ impl ServiceSettings {
     }
 
     fn key_problem(&self, line: &IgnoredLine) -> Option<Problem> {
-        let (problem, has_key) = (line.problem(), self.effective_key_location().is_some());
+        let (problem, has_key) = (line.to_problem(), self.effective_key_location().is_some());
         match line.reason {
             IgnoreReason::NoText(_) => None,
             // An old key that is kept as a comment.
@@ -260,7 +264,11 @@ impl ServiceSettings {
     /// Returns the settings whose values differ from the environment of the running agent, each
     /// with its line. A variable that only the agent has counts as removed if the files
     /// `are_modified` since it started; otherwise it has another source.
-    pub fn changes(&self, running: &BTreeMap<String, String>, are_modified: bool) -> Vec<String> {
+    pub fn changed_settings(
+        &self,
+        running: &BTreeMap<String, String>,
+        are_modified: bool,
+    ) -> Vec<String> {
         let names = VARIABLES.iter().flat_map(|variable| variable.names());
         let changes =
             names.filter_map(|name| match (self.variables.get(name), running.get(name)) {
@@ -292,15 +300,16 @@ fn first_non_text_line(text: &str, entries: &[Entry]) -> Option<usize> {
 /// Whether a variable with an unknown name seems meant to give the agent a gossip key.
 pub(super) fn is_key_for_unknown_name(name: &str, value: &str) -> bool {
     !is_setting(name)
-        && (token::contains_token(value) || (!value.is_empty() && misspelt_key(name).is_some()))
+        && (token::contains_token(value)
+            || (!value.is_empty() && intended_key_variable(name).is_some()))
 }
 
-fn misspelt_key(name: &str) -> Option<&'static str> {
+fn intended_key_variable(name: &str) -> Option<&'static str> {
     // Compare with all names, not just the keys: SIDECAR_ZOEN is close to SIDECAR_JOIN, but closer
     // to SIDECAR_ZONE.
     let names = VARIABLES.iter().flat_map(|variable| variable.names());
     let closest = Vocabulary::from_iter(names).closest(name);
-    closest.filter(|closest| KEY_VARIABLES.contains(closest))
+    closest.filter(|closest| GOSSIP_KEY_VARIABLES.contains(closest))
 }
 
 /// Returns the variable that a line was evidently meant to set, even if systemd ignores it.
@@ -318,7 +327,7 @@ fn intended_variable(line: &str) -> Option<&'static str> {
     let mut names = VARIABLES.iter().flat_map(|variable| variable.names());
     names
         .find(|name| *name == written)
-        .or_else(|| misspelt_key(written))
+        .or_else(|| intended_key_variable(written))
 }
 
 /// Returns why a line does not set its variable; `None` if it does.
@@ -365,7 +374,7 @@ fn overridden_reason(variable: &str, value: &str, later: &[Entry]) -> Option<Ign
 }
 
 impl IgnoredLine {
-    fn problem(&self) -> Problem {
+    fn to_problem(&self) -> Problem {
         let Self {
             path,
             number,
@@ -393,7 +402,7 @@ impl IgnoredLine {
             IgnoreReason::NoText(first) => format!("line {first} is not UTF-8 text"),
         };
         let what = format!("{}: {variable} is ignored", format_location(path, *number));
-        let problem = Problem::failed(PART, what).because(cause);
+        let problem = Problem::failed(PROBLEM_COMPONENT, what).because(cause);
         let script = match self.reason {
             IgnoreReason::InValue(_) | IgnoreReason::NoText(_) => {
                 return problem.fix("give it a line of its own, close open quotes, remove a backslash at the end of the line before, and restart the service");
@@ -402,7 +411,7 @@ impl IgnoredLine {
             IgnoreReason::Replaced(last) => format!("{last}d"),
             _ if self.has_token => format!(
                 r"{number}s/.*\({}[[:alnum:]_-]*\).*/{variable}=\1/",
-                token::PREFIX
+                token::TOKEN_PREFIX
             ),
             _ => format!("{number}s/[^=]*=/{variable}=/"),
         };

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use discovery::{
     SourceName,
-    docker::{Encryption, EngineEndpoint, Naming},
+    docker::{Encryption, EngineEndpoint, ServiceNaming},
     kubernetes::{ApiAccess, KubernetesConfig},
 };
 use net::{connector::Address, http_client::without_credentials};
@@ -16,10 +16,10 @@ use super::{Reader, parse::name_pattern, variables::*};
 
 /// Variables with the address of the API server, which the kubelet sets in every container. This
 /// server has TLS.
-const POD_HOST: &str = "KUBERNETES_SERVICE_HOST";
-const POD_PORT: &str = "KUBERNETES_SERVICE_PORT";
+const IN_CLUSTER_HOST_VARIABLE: &str = "KUBERNETES_SERVICE_HOST";
+const IN_CLUSTER_PORT_VARIABLE: &str = "KUBERNETES_SERVICE_PORT";
 /// Ports on which an explicitly configured API server uses TLS. Go Sidecar knows only the first.
-const TLS_PORTS: [u16; 2] = [443, 6443];
+const KUBERNETES_TLS_PORTS: [u16; 2] = [443, 6443];
 
 /// Discovery sources of this host's services.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum Discovery {
 }
 
 impl Reader<'_> {
-    pub(super) fn discovery(&mut self) -> Discovery {
+    pub(super) fn read_discovery(&mut self) -> Discovery {
         let mut chosen = self.get(&DISCOVERY);
         chosen.dedup();
         match self.is_unset(&DISCOVERY) {
@@ -41,7 +41,7 @@ impl Reader<'_> {
     }
 
     /// Reads the endpoint of the Docker daemon, and the variables of Docker's command line.
-    pub(super) fn docker(&mut self) -> EngineEndpoint {
+    pub(super) fn read_docker_endpoint(&mut self) -> EngineEndpoint {
         let home = self.environment.get("HOME").filter(|home| !home.is_empty());
         let encryption = match (self.get(&DOCKER_TLS_VERIFY), self.get(&DOCKER_CERT_PATH)) {
             // An https address without these variables uses the system's certificate authorities.
@@ -54,19 +54,23 @@ impl Reader<'_> {
         endpoint.expect("invariant: a valid URL is valid with any encryption")
     }
 
-    pub(super) fn naming(&mut self) -> Naming {
+    pub(super) fn read_service_naming(&mut self) -> ServiceNaming {
         let (is_regex, label) = (self.get(&SERVICES_NAMER), self.get(&SERVICES_NAME_LABEL));
         let pattern = self.get(&SERVICES_NAME_MATCH);
         if !is_regex {
-            return Naming::Label(label);
+            return ServiceNaming::Label(label);
         }
-        let naming = self.accept(SERVICES_NAME_MATCH.name(), &pattern, name_pattern(&pattern));
+        let naming = self.value_or_record_errors(
+            SERVICES_NAME_MATCH.name(),
+            &pattern,
+            name_pattern(&pattern),
+        );
         naming.unwrap_or_default()
     }
 
     /// Reads the Kubernetes settings. Go Sidecar's variables have short names that other programs
     /// may also use, so invalid values are errors only if Kubernetes is a discovery source.
-    pub(super) fn kubernetes(&mut self) -> KubernetesConfig {
+    pub(super) fn read_kubernetes_config(&mut self) -> KubernetesConfig {
         let error_count = self.errors.len();
         let (server, has_tls) = self.kubernetes_server();
         let account = ApiAccess::Account {
@@ -97,16 +101,17 @@ impl Reader<'_> {
         // Hide credentials: if Kubernetes is unused, even an invalid value is printed.
         let setting = self.setting(&K8S_KUBE_API_IP);
         setting.value = without_credentials(&setting.value);
-        let of_pod = [POD_HOST, POD_PORT].map(|name| self.environment.get(name).cloned());
+        let of_pod = [IN_CLUSTER_HOST_VARIABLE, IN_CLUSTER_PORT_VARIABLE]
+            .map(|name| self.environment.get(name).cloned());
         if let [Some(host), Some(port_text)] = of_pod
             && let Ok(port) = port_text.parse()
             && self.is_unset(&K8S_KUBE_API_IP)
             && self.is_unset(&K8S_KUBE_API_PORT)
         {
-            self.set_implied_default(&K8S_KUBE_API_IP, &host, POD_HOST);
-            self.set_implied_default(&K8S_KUBE_API_PORT, &port_text, POD_PORT);
+            self.set_implied_default(&K8S_KUBE_API_IP, &host, IN_CLUSTER_HOST_VARIABLE);
+            self.set_implied_default(&K8S_KUBE_API_PORT, &port_text, IN_CLUSTER_PORT_VARIABLE);
             return (Address { host, port }, true);
         }
-        (Address { host, port }, TLS_PORTS.contains(&port))
+        (Address { host, port }, KUBERNETES_TLS_PORTS.contains(&port))
     }
 }

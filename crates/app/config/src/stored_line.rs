@@ -3,26 +3,26 @@
 
 use std::{collections::BTreeMap, io, path::Path};
 
-use keys::{key_file::GossipKeys, store::join_line_file::LINE_FILE, token::JoinToken};
+use keys::{key_file::GossipKeys, store::join_line_file::JOIN_LINE_FILE_NAME, token::JoinToken};
 
 use super::{
-    Config, ConfigError, Flags, HIDDEN, ResolvePurpose, UserDirectories, ValueOrigin,
+    Config, ConfigError, Flags, HIDDEN_PLACEHOLDER, ResolvePurpose, UserDirectories, ValueOrigin,
     variables::JOIN,
 };
 
 /// A function that reads the join line from a state directory, like
 /// [`keys::store::join_line_file::read`].
-pub type ReadLine<'a> = &'a dyn Fn(&Path) -> io::Result<Option<JoinToken>>;
+pub type JoinLineReader<'a> = &'a dyn Fn(&Path) -> io::Result<Option<JoinToken>>;
 
 impl Config {
     /// Like [`Self::resolve_for`], with the user's directories and the stored line.
-    pub fn resolve_with_line(
+    pub fn resolve_with_join_line(
         purpose: ResolvePurpose,
         flags: &Flags,
         environment: &BTreeMap<String, String>,
         hostname: &str,
         directories: &UserDirectories,
-        read_line: ReadLine<'_>,
+        read_line: JoinLineReader<'_>,
     ) -> Result<Self, Vec<ConfigError>> {
         let resolve_for = |purpose, environment: &BTreeMap<String, String>| {
             let config = Self::resolve_for(purpose, flags, environment, hostname);
@@ -37,7 +37,7 @@ impl Config {
         else {
             return resolve(environment);
         };
-        let file = directory.join(LINE_FILE).display().to_string();
+        let file = directory.join(JOIN_LINE_FILE_NAME).display().to_string();
         let has_key = gossip_security.keys != GossipKeys::None;
         let mut config = match read_line(&directory) {
             Ok(None) => return resolve(environment),
@@ -52,7 +52,7 @@ impl Config {
             // The directory may belong to another user, or not be a directory at all.
             Err(error) if error.raw_os_error().is_some() => {
                 let mut config = resolve(environment)?;
-                if !has_key && directory.join(LINE_FILE).exists() {
+                if !has_key && directory.join(JOIN_LINE_FILE_NAME).exists() {
                     let warning = format!("the join line in {file} is not in use: {error}");
                     config.warnings.push(warning);
                 }
@@ -64,7 +64,7 @@ impl Config {
                 let expected = format!(
                     "a join line, but {error}; delete the file, start the agent and use `sidecar join`"
                 );
-                return Err(vec![ConfigError::new(&file, HIDDEN, &expected)]);
+                return Err(vec![ConfigError::new(&file, HIDDEN_PLACEHOLDER, &expected)]);
             }
         };
         config.has_stored_line = true;
@@ -103,12 +103,12 @@ mod tests {
 
     fn resolve(
         variables: &[(&str, &str)],
-        read_line: ReadLine<'_>,
+        read_line: JoinLineReader<'_>,
     ) -> Result<Config, Vec<ConfigError>> {
         let variables = variables
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        Config::resolve_with_line(
+        Config::resolve_with_join_line(
             ResolvePurpose::Agent,
             &Flags::new(),
             &variables.collect(),
@@ -122,18 +122,18 @@ mod tests {
     fn stored_line_applies_unless_the_settings_have_a_key() {
         let stored = |_: &Path| Ok(Some(line("stored")));
         let config = resolve(&[("SIDECAR_PRIVATE", "true")], &stored).unwrap();
-        assert_eq!(config.line_source(), Some(JoinLineSource::Stored));
+        assert_eq!(config.join_line_source(), Some(JoinLineSource::Stored));
         let printed = "  * SIDECAR_CLUSTER_NAME: stored (/var/lib/sidecar/join-line.json)";
-        assert!(config.lines().contains(&printed.to_owned()));
+        assert!(config.display_lines().contains(&printed.to_owned()));
 
         let config = resolve(&[("SIDECAR_JOIN", &line("set").encode())], &stored).unwrap();
-        assert_eq!(config.line_source(), Some(JoinLineSource::Setting));
+        assert_eq!(config.join_line_source(), Some(JoinLineSource::Setting));
         assert_eq!(
             (&*config.cluster_name, config.has_stored_line),
             ("set", true)
         );
         let config = resolve(&[("SIDECAR_GOSSIP_KEY_FILE", "/keys")], &stored).unwrap();
-        assert_eq!(config.line_source(), None);
+        assert_eq!(config.join_line_source(), None);
     }
 
     #[test]

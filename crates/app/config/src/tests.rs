@@ -173,7 +173,7 @@ fn unknown_sidecar_variables_cause_a_warning() {
 
 #[test]
 fn settings_without_an_effect_cause_a_warning() {
-    for name in WITHOUT_EFFECT {
+    for name in IGNORED_GO_VARIABLES {
         let expected = format!("{name} of Go Sidecar has no effect; remove it");
         assert_eq!(config(&[(name, "1")]).warnings, [expected]);
     }
@@ -205,10 +205,10 @@ fn odd_characters_are_refused_by_position() {
 fn advertised_loopback_address_causes_a_warning() {
     let advertised = ("SIDECAR_ADVERTISE_IP", "127.0.0.2");
     let alone = config(&[advertised]);
-    let error = alone.unreachable_address().unwrap();
+    let error = alone.unreachable_address_error().unwrap();
     assert_eq!(alone.warnings, [error.to_string()]);
     let one_machine = config(&[advertised, ("SIDECAR_GOSSIP_BIND_IP", "127.0.0.2")]);
-    assert_eq!(one_machine.unreachable_address(), None);
+    assert_eq!(one_machine.unreachable_address_error(), None);
 }
 
 #[test]
@@ -245,7 +245,8 @@ fn dns_address_and_ttl_are_parsed() {
 
 #[test]
 fn printed_configuration_has_the_source_of_each_value() {
-    let lines = config(&[("HAPROXY_BIND_IP", "::1"), ("HAPROXY_TEMPLATE_FILE", "t")]).lines();
+    let lines =
+        config(&[("HAPROXY_BIND_IP", "::1"), ("HAPROXY_TEMPLATE_FILE", "t")]).display_lines();
     assert_eq!(lines[0].len(), 50);
     for line in [
         "  * SIDECAR_BIND_IP: ::1 (environment, HAPROXY_BIND_IP)",
@@ -313,7 +314,7 @@ fn gossip_keys_keep_their_order_and_stay_hidden() {
     let keys = [&[3; 16][..], &[1; 32]].map(|bytes| memberlist::Key::new(bytes).unwrap());
     let keyring = memberlist::Keyring::from_keys(keys).unwrap();
     assert_eq!(given.gossip_security.keys, GossipKeys::Given(keyring));
-    let printed = format!("{} {given:?}", joined(&given.lines()));
+    let printed = format!("{} {given:?}", joined(&given.display_lines()));
     assert!(printed.contains("  * SIDECAR_GOSSIP_KEY: (hidden) (environment)"));
     assert!(!printed.contains(&KEY_1[..6]) && !printed.contains(&KEY_3[..6]));
 
@@ -321,7 +322,7 @@ fn gossip_keys_keep_their_order_and_stay_hidden() {
     assert_eq!(file.gossip_security.keys, GossipKeys::File("/keys".into()));
     let empty = config(&[("SIDECAR_GOSSIP_KEY", "")]);
     assert_eq!(empty.gossip_security.keys, GossipKeys::None);
-    assert!(joined(&empty.lines()).contains("  * SIDECAR_GOSSIP_KEY:  ("));
+    assert!(joined(&empty.display_lines()).contains("  * SIDECAR_GOSSIP_KEY:  ("));
 }
 
 #[test]
@@ -392,12 +393,14 @@ fn docker_host_is_the_fallback_for_an_unset_or_empty_url() {
 #[test]
 fn docker_service_names_come_from_a_label_or_a_pattern() {
     let default = config(&[]);
-    assert!(matches!(&default.docker_naming, Naming::Label(label) if label == "ServiceName"));
+    assert!(
+        matches!(&default.docker_naming, ServiceNaming::Label(label) if label == "ServiceName")
+    );
     assert_eq!(default.docker_hold, Some(Duration::from_secs(3600)));
     assert_eq!(config(&[("SIDECAR_DOCKER_HOLD", "0")]).docker_hold, None);
     let (namer, name) = (("SERVICES_NAMER", "regex"), "SERVICES_NAME_MATCH");
     let naming = config(&[namer, (name, "^/(.+)(-[0-9a-z]{7,14})$")]).docker_naming;
-    assert!(matches!(naming, Naming::Pattern(_)));
+    assert!(matches!(naming, ServiceNaming::Pattern(_)));
     for (pattern, reason) in [("^/.+$", "it has no group"), ("^/(.+", "unclosed group")] {
         let error = error(&[namer, (name, pattern)]);
         assert!(error.name == name && error.expected.contains(reason));
@@ -493,7 +496,7 @@ fn passwords_in_urls_are_never_printed() {
         let printed = match resolve(&[(name, url)]) {
             Ok(config) => format!(
                 "{config:?}{:?}{}",
-                config.lines(),
+                config.display_lines(),
                 config.non_default_assignments()
             ),
             Err(errors) => format!("{errors:?}"),

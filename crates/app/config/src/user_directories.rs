@@ -15,7 +15,7 @@ use std::{
 };
 
 use drivers::{haproxy::HaproxyMode, kinds::DataPlaneKind};
-use keys::store::{join_line_file::LINE_FILE, state_files::KEYS_FILE};
+use keys::store::{join_line_file::JOIN_LINE_FILE_NAME, state_files::KEYS_FILE};
 use net::bind_address;
 use problem::shell_quote;
 use sys::files::private_directory::{self, DirectoryError};
@@ -26,7 +26,7 @@ use super::{
 };
 
 /// The origin that `sidecar config` and the API show for a setting that uses a user directory.
-pub const ORIGIN: &str = "default without root";
+pub const ORIGIN_LABEL: &str = "default without root";
 
 /// The directories that replace the defaults. Those that are `None` replace nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct UserDirectories {
 
 /// The paths that may replace each default, best first.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Candidates {
+struct CandidateDirectories {
     state: Vec<PathBuf>,
     haproxy: Vec<PathBuf>,
 }
@@ -72,10 +72,10 @@ impl UserDirectories {
         let Some(config) = config() else {
             return Self::default();
         };
-        let Candidates {
+        let CandidateDirectories {
             mut state,
             mut haproxy,
-        } = Candidates::from_config(&config, environment);
+        } = CandidateDirectories::from_config(&config, environment);
         let default = Path::new(STATE_DIR.variable.default);
         state.retain(|own| {
             private_directory::is_unwritable(default)
@@ -131,10 +131,10 @@ impl UserDirectories {
     }
 }
 
-impl Candidates {
+impl CandidateDirectories {
     fn from_config(config: &Config, environment: &BTreeMap<String, String>) -> Self {
         let mut candidates = Self::default();
-        let (port, state_home) = (config.gossip_bind.port(), state_home(environment));
+        let (port, state_home) = (config.gossip_bind.port(), user_state_directory(environment));
         if config.is_unset(STATE_DIR.name()) {
             let name = format!("agent-{port}");
             candidates
@@ -159,7 +159,7 @@ impl Candidates {
 impl ReadableState {
     fn inspect(directory: &Path) -> Self {
         let is_readable = |path: &PathBuf| File::open(path).is_ok();
-        if [LINE_FILE, KEYS_FILE]
+        if [JOIN_LINE_FILE_NAME, KEYS_FILE]
             .iter()
             .any(|name| is_readable(&directory.join(name)))
         {
@@ -222,7 +222,7 @@ impl Config {
     /// Returns the loopback address, if the agent cannot add `bind_ip` and does not need it.
     pub fn loopback_fallback(&self, bind_ip: IpAddr) -> Option<IpAddr> {
         (self.accepts_loopback() && !bind_address::is_available(bind_ip))
-            .then(|| bind_address::loopback(bind_ip))
+            .then(|| bind_address::loopback_of_same_family(bind_ip))
     }
 
     /// Whether the agent may fall back to loopback. A user's agent serves only that user's
@@ -233,7 +233,7 @@ impl Config {
 }
 
 /// Returns sidecar's directory below the user's XDG state directory.
-pub fn state_home(environment: &BTreeMap<String, String>) -> Option<PathBuf> {
+pub fn user_state_directory(environment: &BTreeMap<String, String>) -> Option<PathBuf> {
     let in_home = || Some(base_directory(environment, "HOME")?.join(".local/state"));
     Some(
         base_directory(environment, "XDG_STATE_HOME")
@@ -269,7 +269,7 @@ mod tests {
     const HAPROXY: (&str, &str) = ("SIDECAR_PROXY", "haproxy");
 
     fn candidates(variables: &[(&str, &str)]) -> Vec<String> {
-        let found = Candidates::from_config(&config(variables), &environment(variables));
+        let found = CandidateDirectories::from_config(&config(variables), &environment(variables));
         let paths = found.state.iter().chain(&found.haproxy);
         paths.map(|path| path.display().to_string()).collect()
     }
@@ -342,7 +342,7 @@ mod tests {
         assert_eq!(set.state_dir, directories.state);
         assert_eq!(set.haproxy.dir, Path::new("/set"));
         let printed = "  * SIDECAR_STATE_DIR: /own/state (default without root)";
-        assert!(set.lines().contains(&printed.to_owned()));
+        assert!(set.display_lines().contains(&printed.to_owned()));
         assert_eq!(set.non_default_assignments(), "SIDECAR_HAPROXY_DIR=/set");
     }
 

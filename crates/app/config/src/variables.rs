@@ -63,7 +63,7 @@ table! {
     BIND_PORT: u16 = row("SIDECAR_BIND_PORT", "7946", port)
         .help("Gossip port, UDP and TCP, bound and advertised");
     GOSSIP_BIND_IP: IpAddr = row("SIDECAR_GOSSIP_BIND_IP", "0.0.0.0",
-        |text| one(text, "an IP address of this host, or 0.0.0.0", unicast))
+        |text| single_value(text, "an IP address of this host, or 0.0.0.0", unicast_ip))
         .help("Address on which the gossip port is bound");
     GOSSIP_KEY: Option<Keyring> = row("SIDECAR_GOSSIP_KEY", "", |text| unless_empty(text, keyring))
         .help("Keys that encrypt gossip, in base64, separated by commas; the first one encrypts outgoing gossip. \
@@ -77,7 +77,7 @@ table! {
     PRIVATE: bool = row("SIDECAR_PRIVATE", "false", boolean)
         .help("Tunnel all traffic between hosts, even to published ports; needs a gossip key. Defaults to true with a \
                join line from `sidecar join-token --private`");
-    PRIVATE_CLIENTS: Vec<AllowedClient> = row("SIDECAR_PRIVATE_CLIENTS", "", named_clients)
+    PRIVATE_CLIENTS: Vec<AllowedClient> = row("SIDECAR_PRIVATE_CLIENTS", "", allowed_clients)
         .help("Interfaces (`virbr0`, `tap*`) and networks whose clients may use private services, besides this host \
                and its containers");
     GOSSIP_LABEL: String = row("SIDECAR_GOSSIP_LABEL", "", |text| bounded_string(text, LABEL_BYTES_MAX))
@@ -87,9 +87,9 @@ table! {
         .help("Networks (`10.0.0.0/8`) and addresses from which gossip is accepted; all if empty. Other hosts are \
                ignored and therefore considered dead");
     HTTP_BIND: SocketAddr = row("SIDECAR_HTTP_BIND", "0.0.0.0:7777",
-        |text| one(text, "IP:PORT of this host", unicast_socket))
+        |text| single_value(text, "IP:PORT of this host", unicast_socket))
         .help("Address and port of the HTTP API and web UI");
-    API_TOKEN: Option<Tokens> = row("SIDECAR_API_TOKEN", "", |text| optional(text, api_tokens::EXPECTED, Tokens::single))
+    API_TOKEN: Option<Tokens> = row("SIDECAR_API_TOKEN", "", |text| optional(text, api_tokens::TOKEN_FORMAT_TEXT, Tokens::single))
         .help("Token that allows other hosts to drain and undrain instances (`Authorization: Bearer`); without one, \
                only this host can");
     API_TOKEN_FILE: Option<PathBuf> = row("SIDECAR_API_TOKEN_FILE", "", secret_path)
@@ -115,7 +115,7 @@ table! {
                root, the default is ~/.local/state/sidecar/agent-PORT if /var/lib/sidecar is unusable");
     BIND_IP: IpAddr = row("SIDECAR_BIND_IP", "192.168.168.168", service_ip)
         .fallbacks(&["HAPROXY_BIND_IP", "ENVOY_BIND_IP", "BIND_IP"])
-        .companion("HAPROXY_API_HAPROXY_BINDIP")
+        .companion_variable("HAPROXY_API_HAPROXY_BINDIP")
         .flag(5, None, "bind-ip", One("IP"), "Well-known address of the services")
         .help("Well-known address of the services, added to the loopback interface if no interface has it; empty for \
                all addresses");
@@ -140,34 +140,34 @@ table! {
         .help("How HAProxy is controlled: classic (configuration file and reloads), runtime (admin socket), or auto \
                (classic if a template or command is set)");
     HAPROXY_TEMPLATE_FILE: Option<PathBuf> = row("HAPROXY_TEMPLATE_FILE", "", optional_text)
-        .companion("HAPROXY_API_HAPROXY_TEMPLATE")
+        .companion_variable("HAPROXY_API_HAPROXY_TEMPLATE")
         .help("Classic: template of the configuration file, reloaded when it changes; the built-in one if empty");
     HAPROXY_RELOAD_COMMAND: Option<String> = row("HAPROXY_RELOAD_COMMAND", "", optional_text)
-        .command()
-        .companion("HAPROXY_API_HAPROXY_RELOADCMD")
+        .shell_command()
+        .companion_variable("HAPROXY_API_HAPROXY_RELOADCMD")
         .help("Classic: shell command that makes HAProxy load the configuration file; if empty, the agent starts a \
                HAProxy that takes over from the one in the pid file");
     HAPROXY_VERIFY_COMMAND: Option<String> = row("HAPROXY_VERIFY_COMMAND", "", optional_text)
-        .command()
-        .companion("HAPROXY_API_HAPROXY_VERIFYCMD")
+        .shell_command()
+        .companion_variable("HAPROXY_API_HAPROXY_VERIFYCMD")
         .help("Classic: shell command that checks the configuration file before it is loaded; `haproxy -c -f` if \
                empty");
     HAPROXY_CONFIG_FILE: PathBuf = row("HAPROXY_CONFIG_FILE", "/etc/haproxy.cfg", path)
-        .companion("HAPROXY_API_HAPROXY_CONFIGFILE")
+        .companion_variable("HAPROXY_API_HAPROXY_CONFIGFILE")
         .help("Classic: configuration file that the agent writes");
     HAPROXY_PID_FILE: PathBuf = row("HAPROXY_PID_FILE", "/var/run/haproxy.pid", path)
-        .companion("HAPROXY_API_HAPROXY_PIDFILE")
+        .companion_variable("HAPROXY_API_HAPROXY_PIDFILE")
         .help("Classic: file with HAProxy's process IDs; the admin socket haproxy_stats.sock is in the same directory");
-    HAPROXY_USER: String = row("HAPROXY_USER", "haproxy", word)
-        .companion("HAPROXY_API_HAPROXY_USER")
+    HAPROXY_USER: String = row("HAPROXY_USER", "haproxy", single_word)
+        .companion_variable("HAPROXY_API_HAPROXY_USER")
         .help("User HAProxy runs as");
-    HAPROXY_GROUP: String = row("HAPROXY_GROUP", "", word)
-        .companion("HAPROXY_API_HAPROXY_GROUP")
+    HAPROXY_GROUP: String = row("HAPROXY_GROUP", "", single_word)
+        .companion_variable("HAPROXY_API_HAPROXY_GROUP")
         .help("Group HAProxy runs as");
     HAPROXY_USE_HOSTNAMES: bool = row("HAPROXY_USE_HOSTNAMES", "false", boolean)
-        .companion("HAPROXY_API_HAPROXY_USEHOSTNAMES")
+        .companion_variable("HAPROXY_API_HAPROXY_USEHOSTNAMES")
         .help("Classic: use hostnames instead of addresses for endpoints");
-    HAPROXY_BINARY: String = row("SIDECAR_HAPROXY_BINARY", "haproxy", word)
+    HAPROXY_BINARY: String = row("SIDECAR_HAPROXY_BINARY", "haproxy", single_word)
         .help("HAProxy binary, by name or path");
     HAPROXY_HOLD_DOWN: Duration = row("SIDECAR_HAPROXY_HOLD_DOWN", "1s", duration)
         .help("Classic: minimum time between reloads; the first change is applied at once");
@@ -175,17 +175,17 @@ table! {
         .help("Runtime: directory for HAProxy's configuration and sockets. Without root, the default is \
                $XDG_RUNTIME_DIR/sidecar/haproxy-PORT if /run/sidecar is unwritable");
     HAPROXY_PORTS: Vec<RangeInclusive<u16>> = row("SIDECAR_HAPROXY_PORTS", "10000-10999",
-        |text| one(text, "ports or ranges of ports such as 8000-11999,13000", port_ranges))
+        |text| single_value(text, "ports or ranges of ports such as 8000-11999,13000", port_ranges))
         .help("Runtime: ports that HAProxy listens on from its start, as ranges separated by commas");
     HAPROXY_POOLS: HaproxyPools = row("SIDECAR_HAPROXY_POOLS", "512,512",
-        |text| one(text, "two numbers from 0 to 8192, HTTP,TCP, not both 0", pools))
+        |text| single_value(text, "two numbers from 0 to 8192, HTTP,TCP, not both 0", haproxy_pools))
         .help("Runtime: maximum numbers of services, first for modes http and ws, then for mode tcp");
     ENVOY_USE_GRPC_API: bool = row("ENVOY_USE_GRPC_API", "true", boolean)
         .help("Serve xDS v3 for an Envoy on this host, with any data plane");
     ENVOY_GRPC_PORT: u16 = row("ENVOY_GRPC_PORT", "7776", port)
         .help("Port of the xDS server, on 127.0.0.1");
     ENVOY_BIND_IP: Option<IpAddr> = row("ENVOY_BIND_IP", "",
-        |text| optional(text, "an IP address of this host", unicast))
+        |text| optional(text, "an IP address of this host", unicast_ip))
         .help("Address of Envoy's listeners; that of SIDECAR_BIND_IP if empty");
     ENVOY_USE_HOSTNAMES: bool = row("ENVOY_USE_HOSTNAMES", "false", boolean)
         .help("Resolve the endpoints' hostnames for Envoy, instead of using their announced addresses");
@@ -199,13 +199,13 @@ table! {
         |text| optional(text, "IP:PORT such as 192.168.168.168:53, or nothing", from_str))
         .help("Address and port of the DNS server for names such as NAME.service.sidecar, for example \
                192.168.168.168:53; none if empty");
-    DNS_TTL: u32 = row("SIDECAR_DNS_TTL", "1s", |text| one(text, "whole seconds from 0 to 60s", ttl))
+    DNS_TTL: u32 = row("SIDECAR_DNS_TTL", "1s", |text| single_value(text, "whole seconds from 0 to 60s", ttl))
         .help("TTL of DNS answers, in whole seconds up to 60s; 0 disables caching");
-    DISCOVERY: Vec<SourceName> = row("SIDECAR_DISCOVERY", "", sources)
+    DISCOVERY: Vec<SourceName> = row("SIDECAR_DISCOVERY", "", discovery_sources)
         .flag(4, Some('d'), "discover", Many("SOURCE"), "docker, static or kubernetes_api; repeatable")
         .help("Sources of this host's services: docker, static, kubernetes_api; if not set, docker and static where \
                available; if set but empty, none");
-    DOCKER_URL: String = row("DOCKER_URL", "unix:///var/run/docker.sock", engine_url)
+    DOCKER_URL: String = row("DOCKER_URL", "unix:///var/run/docker.sock", docker_url)
         .fallbacks(&["DOCKER_HOST"])
         .unset_if_empty()
         .help("Docker daemon: unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT");
@@ -216,16 +216,16 @@ table! {
         .help("Directory with ca.pem, cert.pem and key.pem for TLS to Docker; ~/.docker if empty");
     DOCKER_HOLD: Option<Duration> = row("SIDECAR_DOCKER_HOLD", "1h", time_limit)
         .help("Time to keep services while the Docker daemon is unreachable; 0 for no limit");
-    SERVICES_NAMER: bool = row("SERVICES_NAMER", "docker_label", is_regex)
+    SERVICES_NAMER: bool = row("SERVICES_NAMER", "docker_label", namer_is_regex)
         .help("Source of service names: docker_label, or regex for a part of the container's name");
     SERVICES_NAME_LABEL: String = row("SERVICES_NAME_LABEL", "ServiceName",
-        |text| one(text, "the name of a label", non_empty))
+        |text| single_value(text, "the name of a label", non_empty))
         .help("For docker_label: label with the service name; a container without it is named by its image reference");
     // The regex is compiled only if SERVICES_NAMER selects it.
     SERVICES_NAME_MATCH: String = row("SERVICES_NAME_MATCH", "", any_text)
         .help("For regex: expression whose first group is the service name; it is matched against the container's \
                name, which begins with a slash, such as ^/(.+)(-[0-9a-z]{7,14})$");
-    K8S_KUBE_API_IP: String = row("K8S_KUBE_API_IP", "127.0.0.1", |text| one(text, "an address or a name", host))
+    K8S_KUBE_API_IP: String = row("K8S_KUBE_API_IP", "127.0.0.1", |text| single_value(text, "an address or a name", host))
         .fallbacks(&["KUBE_API_IP"])
         .help("Kubernetes API server, by IP or name; in a pod, the in-cluster server unless this or the port is set");
     K8S_KUBE_API_PORT: u16 = row("K8S_KUBE_API_PORT", "8080", port)
@@ -268,12 +268,12 @@ table! {
         .help("Time between full state exchanges with a random host; 0 means 79s");
     HANDOFF_QUEUE_DEPTH: usize = row("SIDECAR_HANDOFF_QUEUE_DEPTH", "1024", |text| number(text, 1..=1_000_000))
         .help("Maximum number of records from peers that wait to be merged; more are dropped and counted");
-    GOSSIP_DELEGATE_VERSIONS: [u8; 3] = row("SIDECAR_GOSSIP_DELEGATE_VERSIONS", "0,0,0", versions)
+    GOSSIP_DELEGATE_VERSIONS: [u8; 3] = row("SIDECAR_GOSSIP_DELEGATE_VERSIONS", "0,0,0", delegate_versions)
         .help("Application protocol announced to peers (min,max,current); 2,5,5 for clusters with Serf agents");
     STATS_ADDR: Option<(String, u16)> = row("SIDECAR_STATS_ADDR", "", statsd_server)
         .help("StatsD server that receives this agent's metrics once a second, HOST:PORT; the default port is 8125; \
                none if empty");
-    LOGGING_LEVEL: Level = row("SIDECAR_LOGGING_LEVEL", "info", level)
+    LOGGING_LEVEL: Level = row("SIDECAR_LOGGING_LEVEL", "info", log_level)
         .flag(6, Some('l'), "logging-level", One("LEVEL"), "Log level: debug, info, warn or error")
         .help("Log level: debug, info, warn or error");
     LOGGING_FORMAT: LogFormat = row("SIDECAR_LOGGING_FORMAT", "text",
@@ -283,7 +283,7 @@ table! {
 
 /// Go Sidecar's variables that have no effect here. They cause a warning rather than an error, so
 /// that an existing environment file works unchanged.
-pub(super) const WITHOUT_EFFECT: &[&str] = &[
+pub(super) const IGNORED_GO_VARIABLES: &[&str] = &[
     // Go Sidecar reads this variable but never uses it.
     "SIDECAR_DEBUG",
     // Discovery follows events and never sleeps.
@@ -293,10 +293,10 @@ pub(super) const WITHOUT_EFFECT: &[&str] = &[
 ];
 
 /// The variable with the agent's address. Only CLI commands use it, and their help describes it.
-pub const COMMAND_ADDRESS: &str = "SIDECAR_ADDR";
+pub const AGENT_ADDRESS_VARIABLE: &str = "SIDECAR_ADDR";
 
 /// Returns the variable with this name.
-pub(super) fn find(name: &str) -> Option<&'static Variable> {
+pub(super) fn find_variable(name: &str) -> Option<&'static Variable> {
     VARIABLES.iter().find(|variable| variable.name == name)
 }
 
@@ -307,7 +307,7 @@ pub fn is_setting(name: &str) -> bool {
 }
 
 /// The settings that most hosts need, which the help lists first.
-const COMMON: [&str; 11] = [
+const COMMON_VARIABLES: [&str; 11] = [
     JOIN.name(),
     SEEDS.name(),
     NODE_NAME.name(),
@@ -323,7 +323,7 @@ const COMMON: [&str; 11] = [
 
 /// Headings of the other settings in the help, each with the first row of the table that it applies
 /// to.
-const GROUPS: [(&str, &str); 12] = [
+const HELP_SECTION_HEADINGS: [(&str, &str); 12] = [
     (CLUSTER_NAME.name(), "Cluster"),
     (GOSSIP_KEY.name(), "Encryption and access"),
     (API_TOKEN_FILE.name(), "API and web UI"),
@@ -345,13 +345,16 @@ pub fn help_text() -> String {
     let mut others = String::new();
     for variable in VARIABLES {
         let Variable { name, help, .. } = variable;
-        if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| first == name) {
+        if let Some((_, heading)) = HELP_SECTION_HEADINGS
+            .iter()
+            .find(|(first, _)| first == name)
+        {
             others += &format!("\n{heading}:\n");
         }
-        let flag = enclosed(" (--", variable.flag_name(), ")");
-        let default = enclosed(" [default: ", variable.default, "]");
-        let fallbacks = enclosed(" [fallback: ", &variable.fallbacks.join(", "), "]");
-        let out = if COMMON.contains(name) {
+        let flag = wrap_if_non_empty(" (--", variable.flag_name(), ")");
+        let default = wrap_if_non_empty(" [default: ", variable.default, "]");
+        let fallbacks = wrap_if_non_empty(" [fallback: ", &variable.fallbacks.join(", "), "]");
+        let out = if COMMON_VARIABLES.contains(name) {
             &mut common
         } else {
             &mut others
@@ -362,7 +365,7 @@ pub fn help_text() -> String {
 }
 
 /// Returns `text` between `before` and `after`; an empty string if `text` is empty.
-fn enclosed(before: &str, text: &str, after: &str) -> String {
+fn wrap_if_non_empty(before: &str, text: &str, after: &str) -> String {
     match text {
         "" => String::new(),
         text => [before, text, after].concat(),
@@ -383,13 +386,17 @@ mod tests {
         let (mut common, mut others) = (head("Common"), String::new());
         for variable in VARIABLES {
             let Variable { name, help, .. } = variable;
-            if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| first == name) {
+            if let Some((_, heading)) = HELP_SECTION_HEADINGS
+                .iter()
+                .find(|(first, _)| first == name)
+            {
                 others += &head(heading);
             }
-            let flag = enclosed("`--", variable.flag_name(), "`");
-            let default = enclosed("`", variable.default, "`");
-            let fallbacks = enclosed(" (also read: `", &variable.fallbacks.join("`, `"), "`)");
-            let out = if COMMON.contains(name) {
+            let flag = wrap_if_non_empty("`--", variable.flag_name(), "`");
+            let default = wrap_if_non_empty("`", variable.default, "`");
+            let fallbacks =
+                wrap_if_non_empty(" (also read: `", &variable.fallbacks.join("`, `"), "`)");
+            let out = if COMMON_VARIABLES.contains(name) {
                 &mut common
             } else {
                 &mut others
@@ -407,9 +414,9 @@ mod tests {
             .filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
         let names = Vec::from_iter(lines.filter(|name| !name.is_empty()));
         assert_eq!(names.len(), VARIABLES.len());
-        assert_eq!(names[..COMMON.len()], COMMON);
+        assert_eq!(names[..COMMON_VARIABLES.len()], COMMON_VARIABLES);
         let (before, _) = help.split_once("\nCluster:\n").unwrap();
-        assert_eq!(before.lines().count(), 3 + 2 * COMMON.len());
+        assert_eq!(before.lines().count(), 3 + 2 * COMMON_VARIABLES.len());
     }
 
     /// Checks the table in the documentation; `UPDATE_EXPECT=1 cargo test` updates it.

@@ -17,23 +17,23 @@ use tokio::{
 };
 
 /// Hosts with an agent, by the last byte of their loopback address.
-pub(super) const HOSTS: RangeInclusive<u8> = 1..=3;
+pub(super) const HOST_NUMBERS: RangeInclusive<u8> = 1..=3;
 // All ports differ from those of an installed agent and of the manual's examples, so that the demo
 // runs beside them.
 /// Gossip port of the first agent. Each agent has its own port, since the port number identifies
 /// its built-in proxy.
-const GOSSIP_PORT: u16 = 17946;
+const FIRST_GOSSIP_PORT: u16 = 17946;
 const HTTP_PORT: u16 = 17777;
 /// Delay before a stopped process is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// Time for the agents to leave the cluster.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 /// ServicePorts of the two services.
-pub(super) const HELLO_PORT: u16 = 19500;
-pub(super) const WORLD_PORT: u16 = 19501;
+pub(super) const HELLO_SERVICE_PORT: u16 = 19500;
+pub(super) const WORLD_SERVICE_PORT: u16 = 19501;
 
 /// A sample service: name, ServicePort, real port and hosts.
-struct Sample {
+struct SampleServiceSpec {
     name: &'static str,
     service_port: u16,
     port: u16,
@@ -42,17 +42,17 @@ struct Sample {
     calls: Option<u16>,
 }
 
-const SAMPLES: &[Sample] = &[
-    Sample {
+const SAMPLE_SERVICES: &[SampleServiceSpec] = &[
+    SampleServiceSpec {
         name: "hello",
-        service_port: HELLO_PORT,
+        service_port: HELLO_SERVICE_PORT,
         port: 18001,
         hosts: &[1, 2, 3],
-        calls: Some(WORLD_PORT),
+        calls: Some(WORLD_SERVICE_PORT),
     },
-    Sample {
+    SampleServiceSpec {
         name: "world",
-        service_port: WORLD_PORT,
+        service_port: WORLD_SERVICE_PORT,
         port: 18002,
         hosts: &[2, 3],
         calls: None,
@@ -74,13 +74,13 @@ pub(super) struct DemoProcesses {
     processes: Vec<Process>,
 }
 
-fn address(host: u8) -> Ipv4Addr {
+fn host_ip(host: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 0, 0, host)
 }
 
 fn gossip_address(host: u8) -> SocketAddr {
-    let port = GOSSIP_PORT + u16::from(host) - 1;
-    SocketAddr::new(address(host).into(), port)
+    let port = FIRST_GOSSIP_PORT + u16::from(host) - 1;
+    SocketAddr::new(host_ip(host).into(), port)
 }
 
 /// Returns the command that starts this program from any directory.
@@ -99,12 +99,12 @@ fn sidecar_command() -> anyhow::Result<String> {
 }
 
 pub(super) fn api_address(host: u8) -> SocketAddr {
-    SocketAddr::new(address(host).into(), HTTP_PORT)
+    SocketAddr::new(host_ip(host).into(), HTTP_PORT)
 }
 
 /// Returns the URL of a service at the proxy of a host.
 pub(super) fn service_url(host: u8, service_port: u16) -> String {
-    format!("http://{}:{service_port}/", address(host))
+    format!("http://{}:{service_port}/", host_ip(host))
 }
 
 pub(super) fn node_name(host: u8) -> String {
@@ -121,30 +121,32 @@ impl DemoProcesses {
             directory,
             processes: Vec::new(),
         };
-        for sample in SAMPLES {
+        for sample in SAMPLE_SERVICES {
             for host in sample.hosts {
                 let (name, node) = (sample.name, node_name(*host));
                 let mut arguments = vec![
                     "sample-service".to_owned(),
-                    format!("--listen={}:{}", address(*host), sample.port),
+                    format!("--listen={}:{}", host_ip(*host), sample.port),
                     format!("--name={name} from {node}"),
                 ];
                 if let Some(service_port) = sample.calls {
                     arguments.push(format!("--calls={}", service_url(*host, service_port)));
                 }
-                lab.add(format!("{name}@{node}"), &arguments, &[])?;
+                lab.spawn_child(format!("{name}@{node}"), &arguments, &[])?;
             }
         }
-        HOSTS.into_iter().try_for_each(|host| lab.add_agent(host))?;
+        HOST_NUMBERS
+            .into_iter()
+            .try_for_each(|host| lab.add_agent(host))?;
         Ok(lab)
     }
 
     fn add_agent(&mut self, host: u8) -> anyhow::Result<()> {
-        let ip = address(host);
+        let ip = host_ip(host);
         let file = self.directory.join(format!("static-{host}.json"));
-        fs::write(&file, static_file(host))
+        fs::write(&file, static_file_json(host))
             .with_context(|| format!("cannot write {}", file.display()))?;
-        let seeds = Vec::from_iter(HOSTS.map(|host| gossip_address(host).to_string()));
+        let seeds = Vec::from_iter(HOST_NUMBERS.map(|host| gossip_address(host).to_string()));
         let environment = [
             ("SIDECAR_NODE_NAME", node_name(host)),
             ("SIDECAR_CLUSTER_NAME", "demo".to_owned()),
@@ -162,11 +164,11 @@ impl DemoProcesses {
             // The default directory belongs to the machine's own agent.
             ("SIDECAR_STATE_DIR", String::new()),
         ];
-        self.add(format!("agent {}", node_name(host)), &[], &environment)
+        self.spawn_child(format!("agent {}", node_name(host)), &[], &environment)
     }
 
     /// Starts this program as a child.
-    fn add(
+    fn spawn_child(
         &mut self,
         title: String,
         arguments: &[String],
@@ -202,15 +204,17 @@ impl DemoProcesses {
     /// Checks that every address and port is free, so that an error appears here and not in three
     /// log files.
     pub(super) fn check_ports() -> anyhow::Result<()> {
-        for host in HOSTS {
-            let ip = IpAddr::from(address(host));
+        for host in HOST_NUMBERS {
+            let ip = IpAddr::from(host_ip(host));
             let gossip = gossip_address(host);
             UdpSocket::bind(gossip)
                 .map_err(|error| bind_error("UDP", ip, gossip.port(), &error))?;
-            let samples = SAMPLES.iter().filter(|sample| sample.hosts.contains(&host));
+            let samples = SAMPLE_SERVICES
+                .iter()
+                .filter(|sample| sample.hosts.contains(&host));
             let ports = [gossip.port(), HTTP_PORT]
                 .into_iter()
-                .chain(SAMPLES.iter().map(|sample| sample.service_port))
+                .chain(SAMPLE_SERVICES.iter().map(|sample| sample.service_port))
                 .chain(samples.map(|sample| sample.port));
             for port in ports {
                 TcpListener::bind((ip, port))
@@ -241,7 +245,7 @@ impl DemoProcesses {
     }
 
     /// Returns the introduction, with a URL and commands to try. Every command works as printed.
-    pub(super) fn introduction(&self) -> anyhow::Result<String> {
+    pub(super) fn introduction_text(&self) -> anyhow::Result<String> {
         // The last process is the last agent.
         let pid = self.processes.last().map_or(0, Process::pid);
         let sidecar = sidecar_command()?;
@@ -253,8 +257,8 @@ The demo keeps sending requests to \"hello\", which calls \"world\" for each.
 The map shows hosts as the callers, because the samples are not containers.
 
   http://127.0.0.1:{HTTP_PORT}/   the web UI of the first host
-  http://127.0.0.1:{HELLO_PORT}/   service \"hello\", served by all three hosts in turn
-  http://127.0.0.1:{WORLD_PORT}/   service \"world\", served by the other two
+  http://127.0.0.1:{HELLO_SERVICE_PORT}/   service \"hello\", served by all three hosts in turn
+  http://127.0.0.1:{WORLD_SERVICE_PORT}/   service \"world\", served by the other two
 
 Try these commands in another terminal. This one shows how fast changes spread:
 
@@ -276,8 +280,11 @@ Ctrl-C stops the demo. Logs are in {directory}.
     }
 
     /// Returns the number of instances on all hosts.
-    pub(super) fn instances() -> usize {
-        SAMPLES.iter().map(|sample| sample.hosts.len()).sum()
+    pub(super) fn instance_count() -> usize {
+        SAMPLE_SERVICES
+            .iter()
+            .map(|sample| sample.hosts.len())
+            .sum()
     }
 
     /// Sends SIGTERM to all children, kills those that do not exit in time, and removes the
@@ -328,8 +335,8 @@ fn bind_error(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> anyh
 }
 
 /// Returns the static file of one host, in Go Sidecar's schema.
-fn static_file(host: u8) -> String {
-    let targets: Vec<serde_json::Value> = SAMPLES
+fn static_file_json(host: u8) -> String {
+    let targets: Vec<serde_json::Value> = SAMPLE_SERVICES
         .iter()
         .filter(|sample| sample.hosts.contains(&host))
         .map(|sample| {

@@ -17,7 +17,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(10);
 /// Timeout for the response head.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of one JSON value in the stream; the demo's are smaller.
-const DOCUMENT_BYTES_MAX: usize = 4 * 1024 * 1024;
+const WATCH_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Sends the instances that `agent` reports after each change, until the receiver is closed.
 pub(super) async fn run(agent: usize, address: SocketAddr, reports_tx: mpsc::Sender<AgentReport>) {
@@ -44,7 +44,10 @@ async fn stream_reports(
     let mut buffer = Vec::new();
     while let Some(data) = response.next().await? {
         buffer.extend_from_slice(&data);
-        anyhow::ensure!(buffer.len() <= DOCUMENT_BYTES_MAX, "document too large");
+        anyhow::ensure!(
+            buffer.len() <= WATCH_MESSAGE_BYTES_MAX,
+            "document too large"
+        );
         let at = Instant::now();
         let mut documents = serde_json::Deserializer::from_slice(&buffer).into_iter::<&RawValue>();
         let Some(newest) = documents.by_ref().map_while(Result::ok).last() else {

@@ -17,12 +17,12 @@ use sys::process::signals::Signals;
 use tokio::sync::mpsc;
 
 use self::{
-    demo_processes::{DemoProcesses, HOSTS, api_address, node_name},
-    observer::{AgentReport, Observer},
+    demo_processes::{DemoProcesses, HOST_NUMBERS, api_address, node_name},
+    observer::{AgentReport, PropagationObserver},
 };
 
 /// Interval between checks of the child processes.
-const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const CHILD_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs the demo until Ctrl-C.
 ///
@@ -39,16 +39,16 @@ pub async fn run() -> anyhow::Result<()> {
 
     let started = Instant::now();
     let (reports_tx, mut reports_rx) = mpsc::channel(1024);
-    for (agent, host) in HOSTS.enumerate() {
+    for (agent, host) in HOST_NUMBERS.enumerate() {
         sys::task::spawn(follow::run(agent, api_address(host), reports_tx.clone()));
     }
-    let mut observer = Observer::new(HOSTS.map(node_name).collect());
+    let mut observer = PropagationObserver::new(HOST_NUMBERS.map(node_name).collect());
     let served = load_generator::wait_until_served();
     tokio::pin!(served);
     let mut is_introduced = false;
-    let mut check_timer = tokio::time::interval(CHECK_INTERVAL);
+    let mut check_timer = tokio::time::interval(CHILD_CHECK_INTERVAL);
     loop {
-        let are_all_alive = observer.all_alive() == Some(DemoProcesses::instances());
+        let are_all_alive = observer.count_if_all_alive() == Some(DemoProcesses::instance_count());
         let lines = tokio::select! {
             _ = signals.wait_for_stop() => break,
             _ = hangups_rx.changed() => break,
@@ -63,7 +63,7 @@ pub async fn run() -> anyhow::Result<()> {
             () = &mut served, if are_all_alive && !is_introduced => {
                 is_introduced = true;
                 load_generator::start();
-                print(&processes.introduction()?);
+                print(&processes.introduction_text()?);
                 vec!["every host knows all instances and serves all services".to_owned()]
             }
             _ = check_timer.tick() => processes.restart_exited()?,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::demo_processes::{HELLO_PORT, HOSTS, WORLD_PORT, service_url};
+use super::demo_processes::{HELLO_SERVICE_PORT, HOST_NUMBERS, WORLD_SERVICE_PORT, service_url};
 use crate::sample_service::{client, responds};
 
 /// Interval between requests to a service that does not respond yet.
@@ -20,8 +20,8 @@ const LOAD_HOSTS: [(u8, Duration); 2] = [
 pub(super) async fn wait_until_served() {
     let client = client();
     // "hello" calls "world", and a call that comes too early counts as an error.
-    for service_port in [WORLD_PORT, HELLO_PORT] {
-        for host in HOSTS {
+    for service_port in [WORLD_SERVICE_PORT, HELLO_SERVICE_PORT] {
+        for host in HOST_NUMBERS {
             let url = service_url(host, service_port);
             while !responds(&client, &url).await {
                 sleep(POLL_INTERVAL).await;
@@ -33,7 +33,7 @@ pub(super) async fn wait_until_served() {
 /// Sends requests until the program ends.
 pub(super) fn start() {
     for (host, pause) in LOAD_HOSTS {
-        sys::task::spawn(send_requests(service_url(host, HELLO_PORT), pause));
+        sys::task::spawn(send_requests(service_url(host, HELLO_SERVICE_PORT), pause));
     }
 }
 

@@ -30,7 +30,7 @@ struct PendingChange {
 
 /// Compares the agents' views.
 #[derive(Debug)]
-pub(super) struct Observer {
+pub(super) struct PropagationObserver {
     names: Vec<String>,
     views: Vec<Option<InstanceStatuses>>,
     /// Whether every agent has responded once. Before that, "all agents" would mean the first one
@@ -41,7 +41,7 @@ pub(super) struct Observer {
     pending: BTreeMap<(String, String), PendingChange>,
 }
 
-impl Observer {
+impl PropagationObserver {
     pub(super) fn new(names: Vec<String>) -> Self {
         let views = names.iter().map(|_| None).collect();
         Self {
@@ -83,7 +83,7 @@ impl Observer {
     }
 
     /// Returns the number of instances once all agents agree that all are alive.
-    pub(super) fn all_alive(&self) -> Option<usize> {
+    pub(super) fn count_if_all_alive(&self) -> Option<usize> {
         let is_settled = self.complete && self.pending.is_empty();
         let alive = self.agreed.values().all(|status| *status == Status::Alive);
         (is_settled && alive).then_some(self.agreed.len())
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn alive_instance_is_reported_once_its_own_agent_responds() {
-        let mut observer = Observer::new(vec!["h1".into(), "h2".into(), "h3".into()]);
+        let mut observer = PropagationObserver::new(vec!["h1".into(), "h2".into(), "h3".into()]);
         let at = Instant::now();
         let mut record = |agent, view| observer.record(agent, at, view).join("|");
         for agent in 0..3 {
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn change_is_reported_once_all_responding_agents_have_it() {
-        let mut observer = Observer::new(vec!["a".into(), "b".into(), "c".into()]);
+        let mut observer = PropagationObserver::new(vec!["a".into(), "b".into(), "c".into()]);
         observer.complete = true;
         let start = Instant::now();
         let started = "web on h1: new → Alive, on both hosts in 2.0 ms";
@@ -179,7 +179,7 @@ mod tests {
         ] {
             let at = start + Duration::from_millis(millis);
             assert_eq!(observer.record(agent, at, view).join("|"), lines);
-            assert_eq!(observer.all_alive(), all_alive, "at {millis} ms");
+            assert_eq!(observer.count_if_all_alive(), all_alive, "at {millis} ms");
         }
     }
 }

@@ -70,7 +70,7 @@ pub async fn run(listen: SocketAddr, name: &str, calls: &[String]) -> anyhow::Re
     let server = http_server::serve(
         listener,
         app,
-        http_server::protocols(),
+        http_server::default_protocols(),
         CancellationToken::new(),
     );
     tokio::select! {

@@ -46,15 +46,15 @@ impl Api {
     /// Returns the router.
     pub(super) fn router(self) -> Router {
         Router::new()
-            .route("/update", post(update))
-            .route("/health", get(health))
-            .route("/state", get(state))
+            .route("/update", post(handle_update))
+            .route("/health", get(handle_health))
+            .route("/state", get(handle_state))
             .layer(DefaultBodyLimit::max(STATE_BYTES_MAX))
             .with_state(self)
     }
 }
 
-async fn update(Shared(api): Shared<Api>, body: Bytes) -> Response {
+async fn handle_update(Shared(api): Shared<Api>, body: Bytes) -> Response {
     // Parsing a document of many megabytes blocks.
     let read = sys::task::spawn_blocking(move || {
         PostedState::read(&String::from_utf8_lossy(&body), Instant::now())
@@ -75,8 +75,8 @@ async fn update(Shared(api): Shared<Api>, body: Bytes) -> Response {
     json_response(StatusCode::OK, String::new())
 }
 
-async fn health(Shared(api): Shared<Api>) -> Response {
-    let haproxy = api.reports.haproxy().unwrap_or_default();
+async fn handle_health(Shared(api): Shared<Api>) -> Response {
+    let haproxy = api.reports.haproxy_status().unwrap_or_default();
     let mut troubles = Vec::new();
     if haproxy.is_running == Some(false) || haproxy.state == State::Waiting {
         troubles.push("No HAproxy running!".to_owned());
@@ -96,8 +96,8 @@ async fn health(Shared(api): Shared<Api>) -> Response {
     json_response(StatusCode::OK, document.to_string())
 }
 
-async fn state(Shared(api): Shared<Api>) -> Response {
-    let document = api.mirror().document().map(str::to_owned);
+async fn handle_state(Shared(api): Shared<Api>) -> Response {
+    let document = api.mirror().raw_state_json().map(str::to_owned);
     match document {
         Some(document) => json_response(StatusCode::OK, document),
         None => error_response(&["No currently stored state".to_owned()]),

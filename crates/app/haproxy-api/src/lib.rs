@@ -32,7 +32,7 @@ use net::{
     resolver::Resolver,
 };
 use problem::Reporter;
-use proxy::plane::Planes;
+use proxy::plane::PlaneRunner;
 use routes::{RouteDeriver, View};
 use sys::process::{raise_descriptor_limit, signals::Signals};
 use tokio::{
@@ -51,7 +51,7 @@ use self::{
 };
 
 /// Timeout for open requests during shutdown.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between fetches after a possibly missed change.
 const REFETCH_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -76,7 +76,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     let (changes_tx, changes_rx) = mpsc::channel(1);
     let (refetch_tx, refetch_rx) = mpsc::channel(1);
     let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
-    let planes = Planes::new(views_rx, shutdown.clone());
+    let planes = PlaneRunner::new(views_rx, shutdown.clone());
     let api = Api {
         mirror: Arc::new(Mutex::new(StateMirror::new(settings.subscribe.clone()))),
         reports: planes.reports.clone(),
@@ -100,7 +100,10 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
             Some(_) => Duration::ZERO,
             None => REFETCH_INTERVAL,
         };
-        sys::task::spawn_in(&mut sources, fetch(source, api.clone(), refetch_rx, every));
+        sys::task::spawn_in(
+            &mut sources,
+            refetch_loop(source, api.clone(), refetch_rx, every),
+        );
         let _ = refetch_tx.try_send(());
     }
     if let Some(authority) = settings.follow.clone() {
@@ -116,7 +119,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     );
 
     let (bind, problem) = bind_address::prepare_for_plane(settings.bind_ip, "HAProxy");
-    sys::task::spawn_in(&mut sources, bind_address::maintain(bind, problem));
+    sys::task::spawn_in(&mut sources, bind_address::keep_assigned(bind, problem));
     let reserved = vec![settings.http_bind.port()];
     sys::task::spawn_tracked(
         &tasks,
@@ -126,7 +129,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     let server = http_server::serve(
         listener,
         api.router(),
-        http_server::protocols(),
+        http_server::default_protocols(),
         shutdown.clone(),
     );
     sys::task::spawn_tracked(&tasks, server);
@@ -134,12 +137,12 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     info!("stopping; HAProxy keeps running");
     shutdown.cancel();
     tasks.close();
-    let _ = tokio::time::timeout(STOP_TIMEOUT, tasks.wait()).await;
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, tasks.wait()).await;
     Ok(())
 }
 
 /// Fetches the state whenever `refetch_rx` signals that the mirror may be outdated.
-async fn fetch(
+async fn refetch_loop(
     mut source: StateClient,
     api: Api,
     mut refetch_rx: mpsc::Receiver<()>,
@@ -168,7 +171,11 @@ async fn publish_views(
     let mut deriver = RouteDeriver::for_host_at(Ipv4Addr::UNSPECIFIED.into());
     let mut unpublished = Reporter::default();
     while changes_rx.recv().await.is_some() {
-        unpublished.set(api.mirror().unpublished().map(UnpublishedPort::problem));
+        unpublished.set(
+            api.mirror()
+                .unpublished_ports()
+                .map(UnpublishedPort::to_problem),
+        );
         if let Some(snapshot) = api.mirror().snapshot() {
             views_tx.send_replace(Arc::new(View {
                 routes: deriver.derive(&snapshot, &LocalHost::default()),

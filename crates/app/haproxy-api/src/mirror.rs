@@ -14,7 +14,7 @@ use super::unpublished::UnpublishedPort;
 
 /// A decoded state document.
 #[derive(Debug)]
-pub(super) struct StateDocument {
+pub(super) struct DecodedState {
     text: String,
     last_changed: Timestamp,
     snapshot: Snapshot,
@@ -27,7 +27,7 @@ pub(super) struct StateDocument {
 /// Message that an agent posts to a listener.
 #[derive(Debug)]
 pub(super) struct PostedState {
-    pub(super) state: StateDocument,
+    pub(super) state: DecodedState,
     /// The changed instance, as received.
     service: Option<Value>,
 }
@@ -43,7 +43,7 @@ struct StateHeader {
 }
 
 #[derive(Deserialize)]
-struct Envelope<'a> {
+struct PostedMessage<'a> {
     #[serde(rename = "State", borrow)]
     state: &'a RawValue,
     #[serde(rename = "ChangeEvent", default)]
@@ -63,14 +63,14 @@ pub(super) enum ApplyOutcome {
 #[derive(Debug)]
 pub(super) struct StateMirror {
     subscribed: BTreeSet<String>,
-    current: Option<StateDocument>,
+    current: Option<DecodedState>,
     /// The instance that the last accepted post reported.
     pub(super) last_service_changed: Value,
     /// Number of accepted states.
     pub(super) accepted_count: u64,
 }
 
-impl StateDocument {
+impl DecodedState {
     /// Decodes a state document, without the records that cannot be decoded.
     ///
     /// # Errors
@@ -122,8 +122,8 @@ impl PostedState {
     /// # Errors
     /// If the message or its state cannot be decoded.
     pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
-        let envelope: Envelope<'_> = sys::json::decode(text)?;
-        let state = StateDocument::read(envelope.state.get(), now)?;
+        let envelope: PostedMessage<'_> = sys::json::decode(text)?;
+        let state = DecodedState::read(envelope.state.get(), now)?;
         let service = envelope.event.get("Service");
         Ok(Self {
             state,
@@ -145,7 +145,7 @@ impl StateMirror {
     /// Accepts a fetched state with any timestamp, since it is current. `before` is the value of
     /// [`StateMirror::accepted_count`] at the start of the fetch. If a newer state was posted since
     /// then, the fetched one is ignored.
-    pub(super) fn apply_fetched(&mut self, document: StateDocument, before: u64) -> ApplyOutcome {
+    pub(super) fn apply_fetched(&mut self, document: DecodedState, before: u64) -> ApplyOutcome {
         if self.accepted_count != before && self.is_older(&document) {
             return ApplyOutcome::Stale;
         }
@@ -153,12 +153,12 @@ impl StateMirror {
         ApplyOutcome::Accepted
     }
 
-    fn replace(&mut self, document: StateDocument) {
+    fn replace(&mut self, document: DecodedState) {
         self.accepted_count += 1;
         self.current = Some(document);
     }
 
-    fn is_older(&self, document: &StateDocument) -> bool {
+    fn is_older(&self, document: &DecodedState) -> bool {
         let current = self.current.as_ref();
         current.is_some_and(|current| document.last_changed < current.last_changed)
     }
@@ -178,7 +178,7 @@ impl StateMirror {
 
     /// Returns the number of instances in the current state that receive traffic.
     pub(super) fn alive_count(&self) -> Option<usize> {
-        self.current.as_ref().map(StateDocument::alive_count)
+        self.current.as_ref().map(DecodedState::alive_count)
     }
 
     /// Returns the snapshot that HAProxy serves, if there is a state: the subscribed services. Its
@@ -199,13 +199,13 @@ impl StateMirror {
     }
 
     /// Returns the ports of subscribed services that HAProxy cannot reach.
-    pub(super) fn unpublished(&self) -> impl Iterator<Item = &UnpublishedPort> {
+    pub(super) fn unpublished_ports(&self) -> impl Iterator<Item = &UnpublishedPort> {
         let ports = self.current.iter().flat_map(|current| &current.unpublished);
         ports.filter(|port| self.subscribed.is_empty() || self.subscribed.contains(&port.service))
     }
 
     /// Returns the current state as received, if there is one.
-    pub(super) fn document(&self) -> Option<&str> {
+    pub(super) fn raw_state_json(&self) -> Option<&str> {
         self.current.as_ref().map(|current| current.text.as_str())
     }
 
@@ -282,7 +282,7 @@ mod tests {
         assert_eq!(mirror.apply_post(post(5, &["c"])), ApplyOutcome::Accepted);
         assert_eq!(served(&mirror), ["c"]);
         // A fetched state is current, even after a clock has gone back.
-        let fetched = |second| StateDocument::read(&state(second, &["d"]), Instant::now()).unwrap();
+        let fetched = |second| DecodedState::read(&state(second, &["d"]), Instant::now()).unwrap();
         let before = mirror.accepted_count;
         let outcome = mirror.apply_fetched(fetched(3), before);
         assert_eq!(outcome, ApplyOutcome::Accepted);
@@ -302,7 +302,7 @@ mod tests {
         let near = near.replace("\"Status\"", "\"Locality\":\"host\",\"Status\"");
         let near = near.replace("9001", "9000");
         let mut mirror = StateMirror::new([]);
-        let document = StateDocument::read(&near, Instant::now()).unwrap();
+        let document = DecodedState::read(&near, Instant::now()).unwrap();
         mirror.apply_fetched(document, 0);
         let routes = Routes::from_snapshot(&mirror.snapshot().unwrap());
         assert_eq!(routes.by_port[&9000].endpoints.len(), 2);
@@ -312,7 +312,7 @@ mod tests {
     fn private_port_takes_no_route_from_published_ones() {
         let text = state(1, &["web", "web"]).replace("9001", "9000");
         let text = text.replacen("\"Ports\"", "\"PrivatePorts\"", 1);
-        let document = StateDocument::read(&text, Instant::now()).unwrap();
+        let document = DecodedState::read(&text, Instant::now()).unwrap();
         let route = &Routes::from_snapshot(&document.snapshot).by_port[&9000];
         assert_eq!((route.endpoints.len(), route.needs_builtin()), (1, false));
     }
@@ -321,8 +321,12 @@ mod tests {
     fn unpublished_ports_of_running_subscribed_services_are_reported() {
         let reported = |text: &str, subscribed: &[&str]| {
             let mut mirror = StateMirror::new(subscribed.iter().map(ToString::to_string));
-            mirror.apply_fetched(StateDocument::read(text, Instant::now()).unwrap(), 0);
-            Vec::from_iter(mirror.unpublished().map(|port| port.problem().to_string()))
+            mirror.apply_fetched(DecodedState::read(text, Instant::now()).unwrap(), 0);
+            Vec::from_iter(
+                mirror
+                    .unpublished_ports()
+                    .map(|port| port.to_problem().to_string()),
+            )
         };
         let published = state(1, &["web"]);
         let text = published.replace("\"Ports\"", "\"PrivatePorts\"");
@@ -357,8 +361,8 @@ mod tests {
             assert!(PostedState::read(text, now).is_err(), "{text:?}");
         }
         let text = state(1, &["a", "b"]).replace("\"Name\":\"b\"", "\"Name\":7");
-        assert_eq!(StateDocument::read(&text, now).unwrap().unreadable, 1);
+        assert_eq!(DecodedState::read(&text, now).unwrap().unreadable, 1);
         let text = text.replace("\"Name\":\"a\"", "\"Name\":7");
-        assert!(StateDocument::read(&text, now).is_err());
+        assert!(DecodedState::read(&text, now).is_err());
     }
 }

@@ -14,7 +14,7 @@ use anyhow::{anyhow, bail, ensure};
 use clap::Args;
 use config::{
     ConfigError, Flags, Reader,
-    parse::{from_str, level, one, optional, optional_text},
+    parse::{from_str, log_level, optional, optional_text, single_value},
     row::{Row, row},
     variables as agent,
 };
@@ -23,26 +23,27 @@ use serde::Deserialize;
 use sys::{files::user_file, text::invisible};
 
 /// Default configuration file; it may be missing.
-pub const DEFAULT_FILE: &str = "haproxy-api.toml";
+pub const DEFAULT_CONFIG_FILE: &str = "haproxy-api.toml";
 /// Maximum size of the configuration file, in bytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const CONFIG_FILE_BYTES_MAX: u64 = 1 << 20;
 /// Variable with the path of the configuration file.
-const FILE_VARIABLE: &str = "HAPROXY_API_CONFIG_FILE";
+const CONFIG_FILE_VARIABLE: &str = "HAPROXY_API_CONFIG_FILE";
 /// Variable that sets the log level in the container image of the original haproxy-api.
-const LEVEL_VARIABLE: &str = "HAPROXYAPI_LOGGING_LEVEL";
+const LOG_LEVEL_VARIABLE: &str = "HAPROXYAPI_LOGGING_LEVEL";
 /// Default port of an agent's API.
-const API_PORT: u16 = 7777;
+const DEFAULT_AGENT_API_PORT: u16 = 7777;
 
 const BIND_IP: Row<IpAddr> = row("HAPROXY_API_HAPROXY_API_BIND_IP", "0.0.0.0", |text| {
-    one(text, "an IP address", from_str)
+    single_value(text, "an IP address", from_str)
 });
 const BIND_PORT: Row<u16> = row("HAPROXY_API_HAPROXY_API_BIND_PORT", "7778", |text| {
-    one(text, "a port", from_str)
+    single_value(text, "a port", from_str)
 });
 const LOGGING_LEVEL: Row<tracing::Level> =
-    row("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", "info", level).fallbacks(&[LEVEL_VARIABLE]);
-const FOLLOW: Row<Option<String>> = row("HAPROXY_API_FOLLOW", "", |text| {
-    optional(text, "HOST:PORT of an agent's API", authority)
+    row("HAPROXY_API_HAPROXY_API_LOGGING_LEVEL", "info", log_level)
+        .fallbacks(&[LOG_LEVEL_VARIABLE]);
+const FOLLOWED_AGENT: Row<Option<String>> = row("HAPROXY_API_FOLLOW", "", |text| {
+    optional(text, "HOST:PORT of an agent's API", parse_agent_address)
 });
 const STATE_URL: Row<Option<String>> = row("HAPROXY_API_SIDECAR_STATE_URL", "", optional_text);
 
@@ -139,17 +140,19 @@ impl Settings {
     pub fn read(flags: HaproxyApiFlags, environment: &Variables) -> anyhow::Result<Self> {
         let own = environment.iter();
         let own =
-            own.filter(|(name, _)| name.starts_with("HAPROXY_API_") || *name == LEVEL_VARIABLE);
+            own.filter(|(name, _)| name.starts_with("HAPROXY_API_") || *name == LOG_LEVEL_VARIABLE);
         let errors =
             own.filter_map(|(name, value)| ConfigError::for_invalid_character(name, value));
         let errors: Vec<ConfigError> = errors.collect();
         ensure!(errors.is_empty(), combine_errors(&errors));
         let named = environment
-            .get(FILE_VARIABLE)
+            .get(CONFIG_FILE_VARIABLE)
             .filter(|path| !path.is_empty());
         let named = flags.config_file.clone().or_else(|| Some(named?.into()));
-        let file = named.as_deref().unwrap_or_else(|| Path::new(DEFAULT_FILE));
-        let document = match user_file::read(file, FILE_BYTES_MAX) {
+        let file = named
+            .as_deref()
+            .unwrap_or_else(|| Path::new(DEFAULT_CONFIG_FILE));
+        let document = match user_file::read(file, CONFIG_FILE_BYTES_MAX) {
             Ok(text) => parse(&text).map_err(|problem| anyhow!("{}, {problem}", file.display()))?,
             Err(error) if named.is_none() && error.kind() == NotFound => ConfigFile::default(),
             Err(error) => bail!("{}: {error}", file.display()),
@@ -189,7 +192,7 @@ fn resolve(
         (BIND_IP.variable, server.bind_ip),
         (BIND_PORT.variable, port),
         (LOGGING_LEVEL.variable, server.logging_level),
-        (FOLLOW.variable, None),
+        (FOLLOWED_AGENT.variable, None),
         (STATE_URL.variable, sidecar.state_url),
         (agent::BIND_IP.variable, haproxy.bind_ip),
         (agent::HAPROXY_TEMPLATE_FILE.variable, haproxy.template),
@@ -208,7 +211,11 @@ fn resolve(
         let text = given.chain(in_file).find(|text| !text.is_empty());
         texts.extend(text.map(|text| (variable.name.to_owned(), text)));
     }
-    texts.extend(flags.follow.map(|agent| (FOLLOW.name().to_owned(), agent)));
+    texts.extend(
+        flags
+            .follow
+            .map(|agent| (FOLLOWED_AGENT.name().to_owned(), agent)),
+    );
     // If the user names an HAProxy configuration file, it must be written, so default to classic
     // mode.
     if texts.contains_key(agent::HAPROXY_CONFIG_FILE.name()) {
@@ -221,10 +228,10 @@ fn resolve(
     let settings = Settings {
         http_bind: SocketAddr::new(reader.get(&BIND_IP), reader.get(&BIND_PORT)),
         log_level: reader.get(&LOGGING_LEVEL),
-        follow: reader.get(&FOLLOW),
+        follow: reader.get(&FOLLOWED_AGENT),
         state_url: reader.get(&STATE_URL),
         bind_ip: reader.get(&agent::BIND_IP),
-        haproxy: reader.haproxy(),
+        haproxy: reader.read_haproxy_config(),
         subscribe: subscribe.unwrap_or(sidecar.subscribe),
         warnings: reader.warnings,
     };
@@ -233,11 +240,11 @@ fn resolve(
 }
 
 /// Returns the authority (`HOST:PORT`) of an agent's address, with the default port if it has none.
-fn authority(text: &str) -> Option<String> {
+fn parse_agent_address(text: &str) -> Option<String> {
     let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
     let authority = match port {
         Some(Ok(_)) => text.to_owned(),
-        _ => format!("{text}:{API_PORT}"),
+        _ => format!("{text}:{DEFAULT_AGENT_API_PORT}"),
     };
     net::http_client::check_url(&format!("http://{authority}/")).ok()?;
     Some(authority)
@@ -325,7 +332,7 @@ mod tests {
         for (name, value) in [
             ("HAPROXY_API_SIDECAR_STATE_URL", "http://a\u{fffd}"),
             ("HAPROXYAPI_LOGGING_LEVEL", "debug\u{fffd}"),
-            (FILE_VARIABLE, "a\u{200b}.toml"),
+            (CONFIG_FILE_VARIABLE, "a\u{200b}.toml"),
         ] {
             let environment = environment(&[(name, value)]);
             let error = Settings::read(HaproxyApiFlags::default(), &environment).unwrap_err();
@@ -348,9 +355,15 @@ mod tests {
 
     #[test]
     fn default_port_is_added_to_the_followed_agent() {
-        assert_eq!(authority("host:8000").as_deref(), Some("host:8000"));
-        assert_eq!(authority("host").as_deref(), Some("host:7777"));
-        assert_eq!(authority("[fd00::1]:1").as_deref(), Some("[fd00::1]:1"));
-        assert_eq!(authority("a b"), None);
+        assert_eq!(
+            parse_agent_address("host:8000").as_deref(),
+            Some("host:8000")
+        );
+        assert_eq!(parse_agent_address("host").as_deref(), Some("host:7777"));
+        assert_eq!(
+            parse_agent_address("[fd00::1]:1").as_deref(),
+            Some("[fd00::1]:1")
+        );
+        assert_eq!(parse_agent_address("a b"), None);
     }
 }

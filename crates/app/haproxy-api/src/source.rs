@@ -10,7 +10,7 @@ use sys::{backoff::Backoff, text::pluralize};
 use tokio::{sync::mpsc, time::timeout};
 use tracing::{info, warn};
 
-use super::mirror::StateDocument;
+use super::mirror::DecodedState;
 
 /// Fetch timeout, the same as in the original haproxy-api.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,10 +21,10 @@ pub(super) const STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub(super) const WATCH_IDLE_MAX: Duration = Duration::from_secs(180);
 /// Retry backoff. The original haproxy-api waits 5 s; a maximum of 1 s costs little, and notices a
 /// restarted agent sooner.
-const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 /// Time allowed for a restarted agent to learn the cluster state, if it does not report readiness.
 /// Go Sidecar does not report it, and joins within this time.
-const SETTLE_TIME: Duration = Duration::from_secs(10);
+const AGENT_SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// Error of a fetch.
 #[derive(Debug, thiserror::Error)]
@@ -76,8 +76,8 @@ impl StateClient {
     pub(super) async fn fetch(
         &mut self,
         previous: Option<usize>,
-    ) -> Result<StateDocument, FetchError> {
-        let fetched = self.attempt(previous).await;
+    ) -> Result<DecodedState, FetchError> {
+        let fetched = self.try_fetch(previous).await;
         if let Err(FetchError::Http(_)) = fetched {
             self.responding_since = None;
             self.was_unreachable = true;
@@ -85,7 +85,7 @@ impl StateClient {
         fetched
     }
 
-    async fn attempt(&mut self, previous: Option<usize>) -> Result<StateDocument, FetchError> {
+    async fn try_fetch(&mut self, previous: Option<usize>) -> Result<DecodedState, FetchError> {
         let reports_readiness = self.is_ready().await?;
         let responding_since = *self.responding_since.get_or_insert_with(Instant::now);
         let url = without_credentials(&self.url);
@@ -97,12 +97,12 @@ impl StateClient {
             return Err(FetchError::Status { url, status });
         }
         let document =
-            parse_document(&bytes).map_err(|reason| FetchError::InvalidState { url, reason })?;
+            parse_state(&bytes).map_err(|reason| FetchError::InvalidState { url, reason })?;
         let (healthy, previous) = (document.alive_count(), previous.unwrap_or_default());
         if !reports_readiness
             && self.was_unreachable
             && healthy < previous
-            && responding_since.elapsed() < SETTLE_TIME
+            && responding_since.elapsed() < AGENT_SETTLE_TIME
         {
             return Err(FetchError::Settling { healthy, previous });
         }
@@ -131,8 +131,8 @@ impl StateClient {
     pub(super) async fn fetch_with_retry(
         &mut self,
         previous: impl Fn() -> Option<usize>,
-    ) -> StateDocument {
-        let mut retries = RETRY_DELAYS;
+    ) -> DecodedState {
+        let mut retries = RETRY_BACKOFF;
         let mut reporter = Reporter::default();
         loop {
             match self.fetch(previous()).await {
@@ -152,9 +152,9 @@ impl StateClient {
     }
 }
 
-fn parse_document(bytes: &Bytes) -> Result<StateDocument, String> {
+fn parse_state(bytes: &Bytes) -> Result<DecodedState, String> {
     let text = String::from_utf8_lossy(bytes);
-    let document = StateDocument::read(&text, Instant::now()).map_err(|error| error.to_string())?;
+    let document = DecodedState::read(&text, Instant::now()).map_err(|error| error.to_string())?;
     if document.unreadable > 0 {
         warn!(records = document.unreadable, "ignored invalid records");
     }
@@ -178,7 +178,7 @@ pub(super) async fn watch(
 ) {
     let url = format!("http://{authority}/watch");
     let public_url = without_credentials(&url);
-    let mut retries = RETRY_DELAYS;
+    let mut retries = RETRY_BACKOFF;
     let mut reporter = Reporter::default();
     loop {
         let trouble = match client.open(&url, FETCH_TIMEOUT).await {

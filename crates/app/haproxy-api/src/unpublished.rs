@@ -2,7 +2,7 @@
 
 use catalog::{Protocol, Service};
 use problem::Problem;
-use routes::PrivatePort;
+use routes::PrivatePortReason;
 
 /// A service port that HAProxy cannot route to the instances of one host.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -10,7 +10,7 @@ pub(super) struct UnpublishedPort {
     pub(super) service: String,
     hostname: String,
     service_port: u16,
-    port: PrivatePort,
+    port: PrivatePortReason,
 }
 
 impl UnpublishedPort {
@@ -24,16 +24,16 @@ impl UnpublishedPort {
             service: record.name.clone(),
             hostname: record.hostname.clone(),
             service_port: port.service_port,
-            port: PrivatePort::classify(&port.ip, port.port),
+            port: PrivatePortReason::classify(&port.ip, port.port),
         })
     }
 
-    pub(super) fn problem(&self) -> Problem {
+    pub(super) fn to_problem(&self) -> Problem {
         let (service, hostname, service_port) = (&self.service, &self.hostname, self.service_port);
         let what = format!(
             "HAProxy does not serve {service} at {hostname} on service port {service_port}"
         );
         let problem = Problem::warning("route", what).about(service);
-        self.port.explain(problem)
+        self.port.add_cause_and_remedy(problem)
     }
 }

@@ -68,7 +68,7 @@ impl PortClaim {
 
 /// A group of existing instances in the index.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Claimants {
+pub enum ClaimantGroup {
     /// The instances of this service that claim any port.
     OfService(String),
     /// The instances of this service that are part of a project. They claim its name, and need no
@@ -90,7 +90,7 @@ pub(crate) struct ClaimIndex {
     /// and proxy mode.
     claims: RedBlackTreeMapSync<PortClaim, usize>,
     modes: RedBlackTreeMapSync<(String, ProxyMode), usize>,
-    claimants: RedBlackTreeSetSync<(Claimants, InstanceKey)>,
+    claimants: RedBlackTreeSetSync<(ClaimantGroup, InstanceKey)>,
 }
 
 impl ClaimIndex {
@@ -106,17 +106,17 @@ impl ClaimIndex {
             let Some(record) = record else { continue };
             let key = Arc::new((record.hostname.clone(), record.id.clone()));
             if record.traits.is_in_project() {
-                self.update_group(Claimants::InProject(record.name.clone()), &key, step);
+                self.update_group(ClaimantGroup::InProject(record.name.clone()), &key, step);
             }
             for port in record.port_list() {
                 let Some(claim) = PortClaim::from_port(record, port) else {
                     continue;
                 };
                 let of_port = match port.claim_state {
-                    ClaimState::Waiting => Claimants::Waiting(claim.protocol, claim.port),
-                    _ => Claimants::Holding(claim.protocol, claim.port),
+                    ClaimState::Waiting => ClaimantGroup::Waiting(claim.protocol, claim.port),
+                    _ => ClaimantGroup::Holding(claim.protocol, claim.port),
                 };
-                for group in [of_port, Claimants::OfService(claim.service.clone())] {
+                for group in [of_port, ClaimantGroup::OfService(claim.service.clone())] {
                     self.update_group(group, &key, step);
                 }
                 if let Some(mode) = claim.mode {
@@ -127,7 +127,7 @@ impl ClaimIndex {
         }
     }
 
-    fn update_group(&mut self, group: Claimants, key: &InstanceKey, step: isize) {
+    fn update_group(&mut self, group: ClaimantGroup, key: &InstanceKey, step: isize) {
         let entry = (group, key.clone());
         if step > 0 {
             self.claimants.insert_mut(entry);
@@ -137,7 +137,10 @@ impl ClaimIndex {
     }
 
     /// Returns the host and ID of each instance in a group.
-    pub(crate) fn claimants(&self, group: Claimants) -> impl Iterator<Item = &(String, String)> {
+    pub(crate) fn claimants(
+        &self,
+        group: ClaimantGroup,
+    ) -> impl Iterator<Item = &(String, String)> {
         let entries = self
             .claimants
             .range((group.clone(), InstanceKey::default())..);
@@ -178,9 +181,9 @@ mod tests {
         let waiting = holder.clone().with_claim_state(ClaimState::Waiting);
         let claim = PortClaim::from_port(&holder, &holder.port_list()[0]).unwrap();
         let groups = [
-            Claimants::OfService(claim.service),
-            Claimants::Holding(claim.protocol, claim.port),
-            Claimants::Waiting(claim.protocol, claim.port),
+            ClaimantGroup::OfService(claim.service),
+            ClaimantGroup::Holding(claim.protocol, claim.port),
+            ClaimantGroup::Waiting(claim.protocol, claim.port),
         ];
         let mut index = ClaimIndex::default();
         for (before, now, expected) in [

@@ -19,9 +19,9 @@ use crate::{MemberKind, Service, Status, Timestamp, entry::with_status, json};
 /// long.
 pub const DEPARTED_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Maximum entries. Hosts that left are dropped first, then the oldest deaths.
-pub(crate) const DEPARTED_MAX: usize = 256;
+pub(crate) const DEPARTED_HOSTS_MAX: usize = 256;
 /// Maximum instances of one entry.
-const INSTANCES_MAX: usize = 1024;
+const INSTANCES_PER_HOST_MAX: usize = 1024;
 
 /// How a host stopped being a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -75,10 +75,10 @@ impl DepartedHost {
     /// A death counts from the last contact, not from when it was noticed: an agent that is cut off
     /// declares hosts dead that have meanwhile left cleanly.
     pub fn supersedes(&self, other: &Self) -> bool {
-        self.rank() > other.rank()
+        self.recency_key() > other.recency_key()
     }
 
-    fn rank(&self) -> (Option<Timestamp>, Departure) {
+    fn recency_key(&self) -> (Option<Timestamp>, Departure) {
         match self.departure {
             Departure::Dead => (self.last_heard, Departure::Dead),
             Departure::Left => (Some(self.since), Departure::Left),
@@ -108,7 +108,7 @@ impl DepartedHost {
         let (name, is_dead) = (&self.name, self.is_dead());
         let instances = &mut self.instances;
         instances.retain(|instance| is_dead && instance.hostname == *name);
-        instances.truncate(INSTANCES_MAX);
+        instances.truncate(INSTANCES_PER_HOST_MAX);
         instances.sort_unstable_by(|left, right| left.id.cmp(&right.id));
         instances.dedup_by(|left, right| left.id == right.id);
         for instance in instances.iter_mut().filter(|record| !record.is_tombstone()) {

@@ -1,8 +1,8 @@
 //! Constant-size summary of all live records. Two hosts compare digests to find out cheaply whether
 //! they hold the same records, and if not, in which buckets they differ.
 //!
-//! Each record is assigned to one of [`BUCKETS`] buckets by its host name and ID. The value of a
-//! bucket is the XOR of its records' hashes.
+//! Each record is assigned to one of [`BUCKET_COUNT`] buckets by its host name and ID. The value of
+//! a bucket is the XOR of its records' hashes.
 //!
 //! Tombstones are left out, so hosts can forget them at different times and still have equal
 //! digests. Deletions still spread: a host that holds a deleted record as alive differs in that
@@ -19,9 +19,9 @@ use crate::{Port, Service, Status, Timestamp};
 
 /// Number of buckets in a digest. With 100,000 records, a single difference costs the exchange of
 /// about a hundred of them.
-pub const BUCKETS: usize = 1024;
+pub const BUCKET_COUNT: usize = 1024;
 /// Size of an encoded digest, in bytes.
-pub const DIGEST_BYTES: usize = BUCKETS * size_of::<u64>();
+pub const DIGEST_BYTES: usize = BUCKET_COUNT * size_of::<u64>();
 
 /// Hash of the host name and instance ID that identify a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl IdentityHash {
 
     fn bucket(self) -> usize {
         // The remainder is below 1024.
-        (self.0 % BUCKETS as u64) as usize
+        (self.0 % BUCKET_COUNT as u64) as usize
     }
 
     /// Hash of this record's status and timestamp; never 0, which stands for "not summarised".
@@ -53,19 +53,19 @@ impl IdentityHash {
 }
 
 /// Buckets per page. A change copies one page if the digest shares it with a clone.
-const PAGE_BUCKETS: usize = 32;
+const BUCKETS_PER_PAGE: usize = 32;
 
 /// Digest of all live records; see the module documentation. A clone shares all pages of buckets
 /// that do not change.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Digest {
-    pages: [Arc<[u64; PAGE_BUCKETS]>; BUCKETS / PAGE_BUCKETS],
+    pages: [Arc<[u64; BUCKETS_PER_PAGE]>; BUCKET_COUNT / BUCKETS_PER_PAGE],
     root: u64,
 }
 
 impl Default for Digest {
     fn default() -> Self {
-        let empty = Arc::new([0; PAGE_BUCKETS]);
+        let empty = Arc::new([0; BUCKETS_PER_PAGE]);
         Self {
             pages: std::array::from_fn(|_| empty.clone()),
             root: 0,
@@ -86,7 +86,7 @@ impl Digest {
     }
 
     /// Buckets in which the two digests differ, ascending.
-    pub fn differences(&self, other: &Self) -> Buckets {
+    pub fn differing_buckets(&self, other: &Self) -> Buckets {
         let pairs = self.buckets().zip(other.buckets()).enumerate();
         let differing = pairs.filter(|(_, (ours, theirs))| ours != theirs);
         differing.map(|(bucket, _)| bucket).collect()
@@ -105,10 +105,10 @@ impl Digest {
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut digest = Self::default();
         let (chunks, rest) = bytes.as_chunks::<8>();
-        if chunks.len() != BUCKETS || !rest.is_empty() {
+        if chunks.len() != BUCKET_COUNT || !rest.is_empty() {
             return None;
         }
-        for (page, chunks) in digest.pages.iter_mut().zip(chunks.chunks(PAGE_BUCKETS)) {
+        for (page, chunks) in digest.pages.iter_mut().zip(chunks.chunks(BUCKETS_PER_PAGE)) {
             for (bucket, chunk) in Arc::make_mut(page).iter_mut().zip(chunks) {
                 *bucket = u64::from_le_bytes(*chunk);
                 digest.root ^= *bucket;
@@ -120,13 +120,13 @@ impl Digest {
     /// Replaces a record's previous hash (0: none) by its current one.
     pub(crate) fn replace(&mut self, identity: IdentityHash, before: u64, now: u64) {
         let bucket = identity.bucket();
-        Arc::make_mut(&mut self.pages[bucket / PAGE_BUCKETS])[bucket % PAGE_BUCKETS] ^=
+        Arc::make_mut(&mut self.pages[bucket / BUCKETS_PER_PAGE])[bucket % BUCKETS_PER_PAGE] ^=
             before ^ now;
         self.root ^= before ^ now;
     }
 }
 
-/// Bucket of this record, below [`BUCKETS`].
+/// Bucket of this record, below [`BUCKET_COUNT`].
 pub fn bucket_of(record: &Service) -> usize {
     IdentityHash::new(&record.hostname, &record.id).bucket()
 }
@@ -178,25 +178,26 @@ pub fn content_hash(record: &Service) -> u64 {
     hash.digest()
 }
 
-/// A set of buckets, each below [`BUCKETS`].
+/// A set of buckets, each below [`BUCKET_COUNT`].
 pub type Buckets = BTreeSet<usize>;
 
 /// Size of an encoded set of buckets, in bytes.
-pub const BUCKETS_BYTES: usize = BUCKETS / 8;
+pub const BUCKET_BITMAP_BYTES: usize = BUCKET_COUNT / 8;
 
 /// Encodes a set of buckets as a bitmap, the lowest bit of each byte first.
-pub fn encode_buckets(buckets: &Buckets) -> [u8; BUCKETS_BYTES] {
-    let mut bitmap = [0; BUCKETS_BYTES];
+pub fn encode_buckets(buckets: &Buckets) -> [u8; BUCKET_BITMAP_BYTES] {
+    let mut bitmap = [0; BUCKET_BITMAP_BYTES];
     for bucket in buckets {
         bitmap[bucket / 8] |= 1 << (bucket % 8);
     }
     bitmap
 }
 
-/// Decodes a set of buckets. Returns `None` unless the input is exactly [`BUCKETS_BYTES`] long.
+/// Decodes a set of buckets. Returns `None` unless the input is exactly [`BUCKET_BITMAP_BYTES`]
+/// long.
 pub fn decode_buckets(bitmap: &[u8]) -> Option<Buckets> {
     let is_set = |bucket: &usize| bitmap[bucket / 8] & (1 << (bucket % 8)) != 0;
-    (bitmap.len() == BUCKETS_BYTES).then(|| (0..BUCKETS).filter(is_set).collect())
+    (bitmap.len() == BUCKET_BITMAP_BYTES).then(|| (0..BUCKET_COUNT).filter(is_set).collect())
 }
 
 #[cfg(test)]
@@ -248,13 +249,13 @@ mod tests {
             insert(&mut other, id, 5);
         }
         assert_ne!(one.root(), other.root());
-        let differing = one.differences(&other);
+        let differing = one.differing_buckets(&other);
         assert_eq!(differing.len(), 1);
         assert!(differing.contains(&bucket_of(&service("h", "x", 5, Status::Alive))));
         let (identity, hash) = insert(&mut Digest::default(), "x", 5);
         other.replace(identity, hash, 0);
         assert_eq!(one, other);
-        assert!(one.differences(&other).is_empty());
+        assert!(one.differing_buckets(&other).is_empty());
     }
 
     #[test]
@@ -293,7 +294,7 @@ mod tests {
         assert_eq!(Digest::from_bytes(&bytes), Some(digest.clone()));
         assert_eq!(Digest::from_bytes(&bytes[1..]), None);
         assert_eq!(Digest::from_bytes(&[&bytes[..], &[0]].concat()), None);
-        let buckets = digest.differences(&Digest::default());
+        let buckets = digest.differing_buckets(&Digest::default());
         let bytes = encode_buckets(&buckets);
         assert_eq!(decode_buckets(&bytes), Some(buckets));
         assert_eq!(decode_buckets(&bytes[1..]), None);

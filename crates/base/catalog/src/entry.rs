@@ -10,7 +10,7 @@ use crate::{ExpiryPolicy, Service, Status, digest::IdentityHash};
 
 /// Lifespan of a record that must be refreshed. Without a refresh in this time it reads as a
 /// tombstone (Go Sidecar: 80 s).
-pub const LIFESPAN: Duration = Duration::from_secs(80);
+pub const RECORD_LIFESPAN: Duration = Duration::from_secs(80);
 /// Lifespan of draining records (Go Sidecar: 10 min).
 pub const DRAINING_LIFESPAN: Duration = Duration::from_secs(10 * 60);
 /// Retention time of tombstones, and of records of hosts that are down, so that older records of
@@ -19,7 +19,7 @@ pub const TOMBSTONE_LIFESPAN: Duration = Duration::from_secs(3 * 3600);
 
 /// Membership state of a host, as known from gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Presence {
+pub(crate) enum HostPresence {
     /// No member of this name was ever seen: its records arrived first, or the host runs no agent.
     Unknown,
     Up(ExpiryPolicy),
@@ -29,7 +29,7 @@ pub(crate) enum Presence {
 
 /// Whether this host still considers a stored record up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Validity {
+pub(crate) enum RecordValidity {
     Valid,
     /// The record was not refreshed in time.
     Overdue,
@@ -54,26 +54,26 @@ impl RecordEntry {
     /// Creates the entry that replaces `before`.
     pub(crate) fn new(
         record: Arc<Service>,
-        presence: Presence,
-        validity: Validity,
+        presence: HostPresence,
+        validity: RecordValidity,
         hides_ports: bool,
         before: Option<&Self>,
     ) -> Self {
         let status = match (validity, presence) {
-            (Validity::Overdue, _) | (_, Presence::Down) => Status::Tombstone,
-            (Validity::Unverified, _) if record.is_alive() => Status::Unknown,
+            (RecordValidity::Overdue, _) | (_, HostPresence::Down) => Status::Tombstone,
+            (RecordValidity::Unverified, _) if record.is_alive() => Status::Unknown,
             _ => record.status,
         };
-        Self::shown_as(record, status, hides_ports, before)
+        Self::with_visible_status(record, status, hides_ports, before)
     }
 
     /// Returns a copy of this entry whose ports are hidden from readers, or shown again.
     pub(crate) fn with_ports_hidden(&self, hides_ports: bool) -> Self {
-        let status = self.visible().status;
-        Self::shown_as(self.record.clone(), status, hides_ports, None)
+        let status = self.visible_record().status;
+        Self::with_visible_status(self.record.clone(), status, hides_ports, None)
     }
 
-    fn shown_as(
+    fn with_visible_status(
         record: Arc<Service>,
         status: Status,
         hides_ports: bool,
@@ -88,7 +88,7 @@ impl RecordEntry {
             visible.ports = Some(Vec::new());
         }
         // Reuse an equal previous value: snapshots are diffed by pointer.
-        let derived = match before.map(Self::visible) {
+        let derived = match before.map(Self::visible_record) {
             Some(previous) if **previous == visible => previous.clone(),
             _ => Arc::new(visible),
         };
@@ -99,23 +99,23 @@ impl RecordEntry {
     }
 
     /// Record as readers see it.
-    pub(crate) fn visible(&self) -> &Arc<Service> {
+    pub(crate) fn visible_record(&self) -> &Arc<Service> {
         self.derived.as_ref().unwrap_or(&self.record)
     }
 
     /// Returns whether readers see a tombstone that this host derived.
     pub(crate) fn is_derived_tombstone(&self) -> bool {
-        self.visible().is_tombstone() && !self.record.is_tombstone()
+        self.visible_record().is_tombstone() && !self.record.is_tombstone()
     }
 
     /// Returns whether readers see the instance without its ports.
     pub(crate) fn hides_ports(&self) -> bool {
-        self.visible().port_list().len() != self.record.port_list().len()
+        self.visible_record().port_list().len() != self.record.port_list().len()
     }
 
     /// Returns the record as written, unless readers see a tombstone.
-    pub(crate) fn live(&self) -> Option<&Arc<Service>> {
-        (!self.visible().is_tombstone()).then_some(&self.record)
+    pub(crate) fn live_record(&self) -> Option<&Arc<Service>> {
+        (!self.visible_record().is_tombstone()).then_some(&self.record)
     }
 
     /// Returns whether both share the same allocations, rather than merely being equal.
@@ -128,11 +128,11 @@ impl RecordEntry {
     }
 
     /// Hash of this record for the digest; 0 if it is not summarised.
-    pub(crate) fn digest_hash(&self, identity: IdentityHash, presence: Presence) -> u64 {
-        if self.visible().is_tombstone() {
+    pub(crate) fn digest_hash(&self, identity: IdentityHash, presence: HostPresence) -> u64 {
+        if self.visible_record().is_tombstone() {
             return 0;
         }
-        let needs_no_refresh = presence == Presence::Up(ExpiryPolicy::Membership);
+        let needs_no_refresh = presence == HostPresence::Up(ExpiryPolicy::Membership);
         identity.state_hash(
             self.record.status,
             needs_no_refresh.then_some(self.record.updated),
@@ -142,12 +142,12 @@ impl RecordEntry {
     /// How long after its receipt the record is due: a live record then expires, and a tombstone is
     /// deleted. `None` if the record has no deadline of its own, because its host is down or needs
     /// no refreshes.
-    pub(crate) fn lifetime(&self, presence: Presence) -> Option<Duration> {
+    pub(crate) fn lifetime(&self, presence: HostPresence) -> Option<Duration> {
         match presence {
-            Presence::Down => None,
-            _ if self.visible().is_tombstone() => Some(TOMBSTONE_LIFESPAN),
-            Presence::Up(ExpiryPolicy::Membership) => None,
-            Presence::Unknown | Presence::Up(ExpiryPolicy::Refresh) => {
+            HostPresence::Down => None,
+            _ if self.visible_record().is_tombstone() => Some(TOMBSTONE_LIFESPAN),
+            HostPresence::Up(ExpiryPolicy::Membership) => None,
+            HostPresence::Unknown | HostPresence::Up(ExpiryPolicy::Refresh) => {
                 Some(lifespan(self.record.status))
             }
         }
@@ -158,7 +158,7 @@ impl RecordEntry {
 pub(crate) fn lifespan(status: Status) -> Duration {
     match status {
         Status::Draining => DRAINING_LIFESPAN,
-        _ => LIFESPAN,
+        _ => RECORD_LIFESPAN,
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{Service, Timestamp};
 /// Maximum number of services with a home.
 pub const HOMES_MAX: usize = 1024;
 /// Number of decisions that are kept for one service.
-const DECISIONS_MAX: usize = 8;
+const DECISIONS_PER_SERVICE_MAX: usize = 8;
 /// Maximum length of the name of a service or host.
 const NAME_BYTES_MAX: usize = 255;
 
@@ -106,7 +106,7 @@ pub enum HomeError {
 
 impl HomeReason {
     /// Whether an operator has made the decision.
-    pub fn is_explicit(self) -> bool {
+    pub fn is_operator_decision(self) -> bool {
         !matches!(self, Self::FirstStart | Self::Oldest | Self::Rename)
     }
 
@@ -143,8 +143,8 @@ impl HomeDecision {
         (self.generation, &self.host) == (other.generation, &other.host)
     }
 
-    fn rank(&self) -> impl Ord + use<> {
-        let is_explicit = self.reason.is_explicit();
+    fn precedence_key(&self) -> impl Ord + use<> {
+        let is_explicit = self.reason.is_operator_decision();
         (
             self.generation,
             is_explicit,
@@ -153,9 +153,16 @@ impl HomeDecision {
         )
     }
 
-    fn absorb(&mut self, same: &Self) {
+    fn merge_duplicate(&mut self, same: &Self) {
         // Keep one of the two as a whole, so that the rank is that of a real decision.
-        let order = |one: &Self| (one.rank(), one.reason, Reverse(one.since), one.by.clone());
+        let order = |one: &Self| {
+            (
+                one.precedence_key(),
+                one.reason,
+                Reverse(one.since),
+                one.by.clone(),
+            )
+        };
         let is_replaced = self.is_replaced || same.is_replaced;
         if order(same) > order(self) {
             self.clone_from(same);
@@ -205,15 +212,16 @@ impl Home {
     fn merge(&mut self, decisions: &[HomeDecision]) {
         for decision in decisions {
             match self.0.iter_mut().find(|own| own.is_same(decision)) {
-                Some(own) => own.absorb(decision),
+                Some(own) => own.merge_duplicate(decision),
                 None => self.0.push(decision.clone()),
             }
         }
-        self.0.sort_by_cached_key(|own| Reverse(own.rank()));
-        self.0.truncate(DECISIONS_MAX);
+        self.0
+            .sort_by_cached_key(|own| Reverse(own.precedence_key()));
+        self.0.truncate(DECISIONS_PER_SERVICE_MAX);
     }
 
-    fn is_related_to(&self, other: &Self) -> bool {
+    fn shares_decision_with(&self, other: &Self) -> bool {
         let is_shared = |own: &HomeDecision| other.0.iter().any(|theirs| own.is_same(theirs));
         self.0.iter().any(is_shared)
     }
@@ -248,7 +256,7 @@ impl Homes {
 
     /// Whether an instance must not get traffic because it has its own volume but is not on its
     /// service's home.
-    pub fn excludes(&self, instance: &Service) -> bool {
+    pub fn excludes_from_routing(&self, instance: &Service) -> bool {
         instance.traits.needs_home()
             && self
                 .host_of(&instance.name)
@@ -279,7 +287,7 @@ impl Homes {
     ///
     /// # Errors
     /// If a name is invalid, or the table is full.
-    pub fn decide(
+    pub fn record_decision(
         &mut self,
         service: &str,
         host: Option<&str>,
@@ -323,10 +331,10 @@ impl Homes {
     /// Like [`Self::merge`], for when this host joins from another cluster. Generations of
     /// different clusters are not comparable. If both have a home for the same service name, this
     /// host's decisions are therefore dropped, unless the two histories have a decision in common.
-    pub fn adopt(&mut self, cluster: &Self) {
+    pub fn merge_on_cluster_join(&mut self, cluster: &Self) {
         self.0.retain(|service, own| {
             let theirs = cluster.get(service);
-            theirs.is_none_or(|theirs| own.is_related_to(theirs))
+            theirs.is_none_or(|theirs| own.shares_decision_with(theirs))
         });
         self.merge(cluster);
     }
@@ -356,7 +364,7 @@ impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
     fn from(table: BTreeMap<String, Vec<HomeDecision>>) -> Self {
         let mut homes = Self::default();
         for (service, mut decisions) in table {
-            decisions.truncate(DECISIONS_MAX);
+            decisions.truncate(DECISIONS_PER_SERVICE_MAX);
             decisions.retain(|decision| decision.host.as_deref().is_none_or(is_valid_name));
             for decision in decisions
                 .iter_mut()

@@ -16,10 +16,10 @@ use crate::{ExpiryPolicy, HostRecords, Service, Snapshot, digest::IdentityHash};
 pub const HOST_DIGEST_BYTES: usize = 16;
 
 /// Flag bit in a host's root hash: its records are hashed with their timestamps.
-const WITH_TIMESTAMPS: u64 = 1;
+const FLAG_WITH_TIMESTAMPS: u64 = 1;
 /// Flag bit in a host's root hash: the host is considered dead.
-const DOWN: u64 = 2;
-const FLAGS: u64 = WITH_TIMESTAMPS | DOWN;
+const FLAG_HOST_DOWN: u64 = 2;
+const FLAGS_MASK: u64 = FLAG_WITH_TIMESTAMPS | FLAG_HOST_DOWN;
 
 /// Summaries of a host's live records as it wrote them, regardless of its membership state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -45,13 +45,13 @@ impl HostDigest {
         }
     }
 
-    fn root_for(self, flags: u64) -> u64 {
-        let root = if flags & WITH_TIMESTAMPS == 0 {
+    fn root_hash_for_flags(self, flags: u64) -> u64 {
+        let root = if flags & FLAG_WITH_TIMESTAMPS == 0 {
             self.unstamped
         } else {
             self.stamped
         };
-        root & !FLAGS
+        root & !FLAGS_MASK
     }
 }
 
@@ -107,10 +107,14 @@ impl Snapshot {
     /// Returns the digest of each host's records.
     pub fn host_digests(&self) -> HostDigests {
         let hosts = self.hosts.values().filter_map(|host| {
-            let root = host.digest.root_for(0) | host.digest.root_for(WITH_TIMESTAMPS);
+            let root = host.digest.root_hash_for_flags(0)
+                | host.digest.root_hash_for_flags(FLAG_WITH_TIMESTAMPS);
             (root != 0).then(|| {
-                let flags = self.flags(host);
-                (host_hash(&host.name), host.digest.root_for(flags) | flags)
+                let flags = self.host_digest_flags(host);
+                (
+                    host_hash(&host.name),
+                    host.digest.root_hash_for_flags(flags) | flags,
+                )
             })
         });
         HostDigests {
@@ -118,37 +122,39 @@ impl Snapshot {
         }
     }
 
-    fn flags(&self, host: &HostRecords) -> u64 {
+    fn host_digest_flags(&self, host: &HostRecords) -> u64 {
         match self.members.get(&*host.name) {
-            Some(ExpiryPolicy::Membership) => WITH_TIMESTAMPS,
+            Some(ExpiryPolicy::Membership) => FLAG_WITH_TIMESTAMPS,
             Some(ExpiryPolicy::Refresh) => 0,
             // The name is not, or no longer, that of a member.
-            None if host.live().next().is_some() => 0,
-            None => DOWN | WITH_TIMESTAMPS,
+            None if host.live_records().next().is_some() => 0,
+            None => FLAG_HOST_DOWN | FLAG_WITH_TIMESTAMPS,
         }
     }
 
     /// Selects the records to send to the peer with these per-host digests, and the hosts for which
     /// to request records. A side that considers a host dead sends no records of it, so none are
     /// requested from it.
-    pub fn compare(&self, theirs: &HostDigests) -> HostDigestComparison {
+    pub fn compare_host_digests(&self, theirs: &HostDigests) -> HostDigestComparison {
         let mut comparison = HostDigestComparison::default();
         let mut unseen = theirs.hosts.clone();
         for host in self.hosts.values() {
             let host_hash = host_hash(&host.name);
             let their_root = unseen.remove(&host_hash);
             if let Some(root) = their_root {
-                if host.digest.root_for(root) == root & !FLAGS {
+                if host.digest.root_hash_for_flags(root) == root & !FLAGS_MASK {
                     continue;
                 }
-                if root & DOWN == 0 {
+                if root & FLAG_HOST_DOWN == 0 {
                     comparison.wanted.push(host_hash);
                 }
             }
             // Adds nothing if the host is considered dead.
-            comparison.offered.extend(host.live().cloned());
+            comparison.offered.extend(host.live_records().cloned());
         }
-        let missing = unseen.into_iter().filter(|(_, root)| root & DOWN == 0);
+        let missing = unseen
+            .into_iter()
+            .filter(|(_, root)| root & FLAG_HOST_DOWN == 0);
         comparison.wanted.extend(missing.map(|(host, _)| host));
         comparison.wanted.sort_unstable();
         comparison
@@ -163,7 +169,7 @@ impl Snapshot {
         let hosts = self.hosts.values();
         let chosen =
             hosts.filter(move |host| host_hashes.binary_search(&host_hash(&host.name)).is_ok());
-        chosen.flat_map(|host| host.live())
+        chosen.flat_map(|host| host.live_records())
     }
 }
 
@@ -172,7 +178,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::{Author, CatalogState, Now, Status, Timestamp, service::tests::service};
+    use crate::{CatalogState, Now, RecordAuthor, Status, Timestamp, service::tests::service};
 
     fn now() -> Now {
         Now {
@@ -187,7 +193,7 @@ mod tests {
         for name in ["a", "b", "c"] {
             state.member_up(name, ExpiryPolicy::Membership, now());
             let record = service(name, "1", 500, Status::Alive);
-            state.apply(record, Author::Peer, now()).unwrap();
+            state.apply(record, RecordAuthor::Peer, now()).unwrap();
         }
         state
     }
@@ -206,7 +212,9 @@ mod tests {
         }
         assert_ne!(one.snapshot().digest, other.snapshot().digest);
         for (one, other) in [(&one, &other), (&other, &one)] {
-            let comparison = one.snapshot().compare(&other.snapshot().host_digests());
+            let comparison = one
+                .snapshot()
+                .compare_host_digests(&other.snapshot().host_digests());
             assert!(comparison.offered.is_empty() && comparison.wanted.is_empty());
         }
     }
@@ -215,10 +223,12 @@ mod tests {
     fn differing_hosts_are_offered_and_requested() {
         let (mut one, mut other) = (state("a"), state("c"));
         let newer = service("a", "1", 600, Status::Unhealthy);
-        one.apply(newer, Author::Own, now()).unwrap();
+        one.apply(newer, RecordAuthor::Own, now()).unwrap();
         let more = service("c", "2", 600, Status::Alive);
-        other.apply(more, Author::Own, now()).unwrap();
-        let comparison = one.snapshot().compare(&other.snapshot().host_digests());
+        other.apply(more, RecordAuthor::Own, now()).unwrap();
+        let comparison = one
+            .snapshot()
+            .compare_host_digests(&other.snapshot().host_digests());
         assert_eq!(offered(&comparison), ["a", "c"]);
         assert_eq!(comparison.wanted, {
             let mut both = vec![host_hash("a"), host_hash("c")];
@@ -237,11 +247,15 @@ mod tests {
         let mut new = CatalogState::new("d", "");
         new.member_up("d", ExpiryPolicy::Membership, now());
         let record = service("d", "1", 500, Status::Alive);
-        new.apply(record, Author::Own, now()).unwrap();
-        let comparison = new.snapshot().compare(&old.snapshot().host_digests());
+        new.apply(record, RecordAuthor::Own, now()).unwrap();
+        let comparison = new
+            .snapshot()
+            .compare_host_digests(&old.snapshot().host_digests());
         assert_eq!(offered(&comparison), ["d"]);
         assert_eq!(comparison.wanted.len(), 2);
-        let comparison = old.snapshot().compare(&new.snapshot().host_digests());
+        let comparison = old
+            .snapshot()
+            .compare_host_digests(&new.snapshot().host_digests());
         assert_eq!(offered(&comparison), ["a", "b"]);
         assert_eq!(comparison.wanted, [host_hash("d")]);
     }
@@ -252,14 +266,18 @@ mod tests {
         for (state, updated) in [(&mut one, 500), (&mut other, 600)] {
             state.member_up("go", ExpiryPolicy::Refresh, now());
             let record = service("go", "1", updated, Status::Alive);
-            state.apply(record, Author::Peer, now()).unwrap();
+            state.apply(record, RecordAuthor::Peer, now()).unwrap();
         }
-        let comparison = one.snapshot().compare(&other.snapshot().host_digests());
+        let comparison = one
+            .snapshot()
+            .compare_host_digests(&other.snapshot().host_digests());
         assert!(comparison.offered.is_empty() && comparison.wanted.is_empty());
         let gone = service("go", "1", 700, Status::Tombstone);
-        one.apply(gone, Author::Peer, now()).unwrap();
+        one.apply(gone, RecordAuthor::Peer, now()).unwrap();
         assert!(one.snapshot().host_digests().hosts.is_empty());
-        let comparison = one.snapshot().compare(&other.snapshot().host_digests());
+        let comparison = one
+            .snapshot()
+            .compare_host_digests(&other.snapshot().host_digests());
         assert!(comparison.offered.is_empty());
         assert_eq!(comparison.wanted, [host_hash("go")]);
     }

@@ -41,13 +41,13 @@ mod tunnel;
 
 pub use address_ownership::{AddressOwnership, BridgePort, NetworkNamespace, PrivateContainer};
 pub use change::{AddressChange, Change};
-pub use claims::{Claimants, PortClaim};
+pub use claims::{ClaimantGroup, PortClaim};
 pub use departed::{DEPARTED_LIFESPAN, DepartedHost, Departure};
 pub use digest::{
-    BUCKETS, BUCKETS_BYTES, Buckets, DIGEST_BYTES, Digest, bucket_of, content_hash, decode_buckets,
-    encode_buckets,
+    BUCKET_BITMAP_BYTES, BUCKET_COUNT, Buckets, DIGEST_BYTES, Digest, bucket_of, content_hash,
+    decode_buckets, encode_buckets,
 };
-pub use entry::{DRAINING_LIFESPAN, LIFESPAN, TOMBSTONE_LIFESPAN};
+pub use entry::{DRAINING_LIFESPAN, RECORD_LIFESPAN, TOMBSTONE_LIFESPAN};
 pub use fingerprint::Fingerprint;
 pub use guest::GuestScope;
 pub use homes::{DecisionContext, HOMES_MAX, Home, HomeDecision, HomeError, HomeReason, Homes};
@@ -62,10 +62,10 @@ pub use service::{DEFAULT_WEIGHT, InvalidService, ProxyMode, Service, Status};
 pub use silent::{SILENCE_GRACE, SilenceStage, SilentHost};
 pub use snapshot::{HostRecords, InstanceDiff, Snapshot, merge_join_by};
 pub use state::{
-    Author, CatalogState, FUTURE_TIMESTAMP_MAX, MergeOutcome, Now, RecordRejection, STALE_AFTER,
-    TOMBSTONES_MAX,
+    CatalogState, FUTURE_TIMESTAMP_MAX, HOST_TOMBSTONES_MAX, MergeOutcome, Now, RECORD_AGE_MAX,
+    RecordAuthor, RecordRejection,
 };
-pub use sticky::Sticky;
+pub use sticky::StickyMode;
 pub use tags::Tags;
 pub use timestamp::{InvalidTimestamp, Timestamp};
 pub use tunnel::{GuestAccess, TunnelHost, TunnelKey, TunnelTrust};

@@ -54,15 +54,15 @@ impl HostLoad {
 
 /// Sort key that decides which instances keep their ports when a host exceeds its port limit: those
 /// with the fewest ports first, then the oldest, then by ID.
-pub(crate) type Rank<'a> = (usize, Timestamp, &'a str);
+pub(crate) type PortLimitRank<'a> = (usize, Timestamp, &'a str);
 
-pub(crate) fn rank(record: &Service) -> Rank<'_> {
+pub(crate) fn port_limit_rank(record: &Service) -> PortLimitRank<'_> {
     (record.port_list().len(), record.created, &record.id)
 }
 
 /// Returns the first record, by rank, whose ports are beyond the limit.
-pub(crate) fn first_beyond_limit(mut records: Vec<&Arc<Service>>) -> Option<&Arc<Service>> {
-    records.sort_unstable_by_key(|&record| rank(record));
+pub(crate) fn first_beyond_port_limit(mut records: Vec<&Arc<Service>>) -> Option<&Arc<Service>> {
+    records.sort_unstable_by_key(|&record| port_limit_rank(record));
     let mut load = HostLoad::default();
     records.into_iter().find(|record| {
         load.add(record.port_list().len());

@@ -26,7 +26,7 @@ pub struct LocalHost {
     /// The bind address, at which each host serves the ServicePorts locally.
     pub bind: Option<IpAddr>,
     /// Addresses of bridges inside this host. Other hosts may have the same.
-    pub inner: BTreeSet<IpAddr>,
+    pub bridge_addresses: BTreeSet<IpAddr>,
     /// Ports that this host's containers publish. Includes stopped containers, which need their
     /// ports free to start again.
     pub published: BTreeSet<(Protocol, u16)>,
@@ -35,7 +35,7 @@ pub struct LocalHost {
     pub awaits_published: bool,
     /// ServicePorts of a container that is about to start and might publish the same port numbers,
     /// until it is known whether it does.
-    pub expected: BTreeSet<u16>,
+    pub pending_service_ports: BTreeSet<u16>,
     /// Whether packets to a port of the bind address can be redirected to another port.
     pub can_redirect: bool,
     /// Whether the kernel can give the connections for a port of the bind address to any socket of
@@ -80,7 +80,7 @@ impl LocalHost {
     /// Whether this address is only meaningful on this host (the bind address or a bridge), so that
     /// other hosts may use it too.
     pub fn is_host_local_address(&self, ip: IpAddr) -> bool {
-        self.address != Some(ip) && (self.bind == Some(ip) || self.inner.contains(&ip))
+        self.address != Some(ip) && (self.bind == Some(ip) || self.bridge_addresses.contains(&ip))
     }
 
     /// Whether `ip` is this host's address in the cluster, or the interface address that replaces

@@ -21,9 +21,9 @@ use std::{borrow::Cow, net::IpAddr};
 use serde::{Deserialize, Serialize};
 
 /// Prefix of a tunnelled port's type in gossip.
-const TUNNEL_PREFIX: &str = "tunnel-";
-/// Prefix of a waiting port's type in gossip. It comes before [`TUNNEL_PREFIX`].
-const WAITING_PREFIX: &str = "waiting-";
+const TUNNEL_TYPE_PREFIX: &str = "tunnel-";
+/// Prefix of a waiting port's type in gossip. It comes before [`TUNNEL_TYPE_PREFIX`].
+const WAITING_TYPE_PREFIX: &str = "waiting-";
 
 /// Transport protocol of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -133,8 +133,8 @@ impl Port {
     /// Whether the port is published in the ephemeral range from which Docker assigns ports by
     /// default. The record does not say whether Docker or the user chose it.
     pub(crate) fn is_ephemeral(&self) -> bool {
-        const ASSIGNED_MIN: u16 = 32_768;
-        !self.is_private() && self.port >= ASSIGNED_MIN
+        const EPHEMERAL_PORT_MIN: u16 = 32_768;
+        !self.is_private() && self.port >= EPHEMERAL_PORT_MIN
     }
 
     /// Whether its address is valid only on its own host, as that of a container without a
@@ -152,13 +152,13 @@ impl Port {
     /// Whether this is a *named* port: a private port without a ServicePort. Clients connect to
     /// `SERVICE:PORT`, and a local stand-in container forwards the connection. Older versions do
     /// not route such ports.
-    pub fn is_named(&self) -> bool {
+    pub fn is_routed_by_name(&self) -> bool {
         self.is_private() && self.service_port == 0
     }
 
     /// Whether proxies route clients to this port, by a ServicePort or by name.
-    pub fn is_offered(&self) -> bool {
-        self.service_port != 0 || self.is_named()
+    pub fn is_routable(&self) -> bool {
+        self.service_port != 0 || self.is_routed_by_name()
     }
 
     /// Returns the port's entry in the gossiped `Ports` list, if it has one.
@@ -168,11 +168,11 @@ impl Port {
                 return Some(Cow::Borrowed(self));
             }
             PortAccess::Public => "",
-            PortAccess::Tunnel => TUNNEL_PREFIX,
+            PortAccess::Tunnel => TUNNEL_TYPE_PREFIX,
             PortAccess::Local => return None,
         };
         let (waiting, claim_state) = match self.claim_state {
-            ClaimState::Waiting => (WAITING_PREFIX, ClaimState::Holding),
+            ClaimState::Waiting => (WAITING_TYPE_PREFIX, ClaimState::Holding),
             claim_state => ("", claim_state),
         };
         Some(Cow::Owned(Self {
@@ -187,11 +187,11 @@ impl Port {
     /// Returns the port for an entry in `Ports`: the inverse of [`Self::to_gossip_entry`].
     pub(crate) fn from_gossip_entry(entry: Self) -> Self {
         let unwrapped = || {
-            let (claim_state, kind) = match entry.kind.strip_prefix(WAITING_PREFIX) {
+            let (claim_state, kind) = match entry.kind.strip_prefix(WAITING_TYPE_PREFIX) {
                 Some(kind) => (ClaimState::Waiting, kind),
                 None => (entry.claim_state, &*entry.kind),
             };
-            let (access, kind) = match kind.strip_prefix(TUNNEL_PREFIX) {
+            let (access, kind) = match kind.strip_prefix(TUNNEL_TYPE_PREFIX) {
                 Some(kind) => (PortAccess::Tunnel, kind),
                 None => (PortAccess::Public, kind),
             };

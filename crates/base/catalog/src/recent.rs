@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 /// Bounds for the length at which the list is discarded and restarted. After a restart, the next
 /// snapshot comparison must visit all records of the changed hosts, so the list may grow longer for
 /// a host with many records.
-const LENGTH: RangeInclusive<usize> = 64..=1024;
+const LIST_LENGTH_BOUNDS: RangeInclusive<usize> = 64..=1024;
 /// The maximum length of the list grows by one for this many records of the host.
 const RECORDS_PER_LINK: usize = 8;
 
@@ -28,7 +28,8 @@ impl RecentChange {
         id: &Arc<str>,
         records: usize,
     ) {
-        let length_max = (records / RECORDS_PER_LINK).clamp(*LENGTH.start(), *LENGTH.end());
+        let length_max = (records / RECORDS_PER_LINK)
+            .clamp(*LIST_LENGTH_BOUNDS.start(), *LIST_LENGTH_BOUNDS.end());
         let older = list.take().filter(|older| older.length < length_max);
         *list = Some(Arc::new(Self {
             host: host.clone(),
@@ -40,7 +41,7 @@ impl RecentChange {
 
     /// Host and ID of each record that changed after the list was `older`. `None` if `newer` does
     /// not continue that list.
-    pub(crate) fn between<'a>(
+    pub(crate) fn changed_between<'a>(
         older: Option<&Arc<Self>>,
         newer: Option<&'a Arc<Self>>,
     ) -> Option<BTreeSet<(&'a str, &'a str)>> {

@@ -134,9 +134,9 @@ pub const DEFAULT_WEIGHT: u8 = 100;
 
 /// Maximum length of a text field in a record, in bytes. Go Sidecar has no limit; a longer text
 /// cannot be a name, an image reference or an address.
-const TEXT_BYTES_MAX: usize = 1024;
+const TEXT_FIELD_BYTES_MAX: usize = 1024;
 /// Maximum number of ports of one instance.
-const PORTS_MAX: usize = 1024;
+const INSTANCE_PORTS_MAX: usize = 1024;
 
 /// Reason for rejecting a record from outside.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -316,11 +316,11 @@ impl Service {
         let traits = self.traits.to_gossip_entry();
         let ports = self.port_list().iter().chain(&traits);
         let length = ports.clone().count();
-        if length > PORTS_MAX {
+        if length > INSTANCE_PORTS_MAX {
             return Err(InvalidService::TooLong {
                 field: "Ports",
                 length,
-                max: PORTS_MAX,
+                max: INSTANCE_PORTS_MAX,
             });
         }
         let own = [
@@ -345,11 +345,11 @@ impl Service {
 
 fn check_text(field: &'static str, value: &str) -> Result<(), InvalidService> {
     let length = value.len();
-    if length > TEXT_BYTES_MAX {
+    if length > TEXT_FIELD_BYTES_MAX {
         return Err(InvalidService::TooLong {
             field,
             length,
-            max: TEXT_BYTES_MAX,
+            max: TEXT_FIELD_BYTES_MAX,
         });
     }
     if value.chars().any(char::is_control) {

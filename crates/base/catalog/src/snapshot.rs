@@ -17,7 +17,7 @@ use crate::{
     Buckets, DepartedHost, Digest, ExpiryPolicy, HostLoad, Locality, Service, SilentHost,
     Timestamp, TunnelHost, bucket_of,
     digest::IdentityHash,
-    entry::{Presence, RecordEntry},
+    entry::{HostPresence, RecordEntry},
     host_digest::HostDigest,
     recent::RecentChange,
 };
@@ -31,7 +31,7 @@ pub struct HostRecords {
     pub last_updated: Timestamp,
     /// Time of the last material change, which is more than a refresh.
     pub last_changed: Timestamp,
-    /// See [`Snapshot::dropped_until`].
+    /// See [`Snapshot::newest_dropped_tombstone`].
     pub(crate) dropped_until: Option<Timestamp>,
     /// Tombstones by timestamp and ID, whether received or derived because a refresh is overdue.
     pub(crate) tombstones: RedBlackTreeSetSync<(Timestamp, Arc<str>)>,
@@ -65,12 +65,12 @@ impl HostRecords {
     /// Instances by ID. Those of a dead host, and those not refreshed in time, appear as
     /// tombstones. Those beyond [`HOST_PORTS_MAX`](crate::HOST_PORTS_MAX) appear without ports.
     pub fn services(&self) -> impl ExactSizeIterator<Item = &Arc<Service>> {
-        self.entries.values().map(RecordEntry::visible)
+        self.entries.values().map(RecordEntry::visible_record)
     }
 
     /// One instance, as [`HostRecords::services`] shows it.
     pub fn service(&self, id: &str) -> Option<&Arc<Service>> {
-        self.entries.get(id).map(RecordEntry::visible)
+        self.entries.get(id).map(RecordEntry::visible_record)
     }
 
     /// Instances by ID as their origin wrote them, without those that appear as tombstones only
@@ -84,7 +84,7 @@ impl HostRecords {
     }
 
     /// Records of [`HostRecords::origin_records`] that are not tombstones.
-    pub fn live(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn live_records(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.origin_records()
             .filter(|record| !record.is_tombstone())
     }
@@ -209,7 +209,7 @@ impl Snapshot {
 
     /// All records in these buckets as their origins wrote them, ordered by host and ID, without
     /// those that readers see as derived tombstones.
-    pub fn records_in(&self, buckets: &Buckets) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn records_in_buckets(&self, buckets: &Buckets) -> impl Iterator<Item = &Arc<Service>> {
         let records = self.hosts.values().flat_map(|host| host.origin_records());
         records.filter(|record| buckets.contains(&bucket_of(record)))
     }
@@ -227,32 +227,32 @@ impl Snapshot {
 
     /// Digest root without this host's records, as seen by a cluster of which this host is not a
     /// member.
-    pub fn root_of_others(&self) -> u64 {
+    pub fn digest_root_of_other_hosts(&self) -> u64 {
         let own = self.hosts.get(&self.hostname).into_iter();
         let own = own.flat_map(|host| &host.entries).map(|(id, entry)| {
             let identity = IdentityHash::new(&self.hostname, id);
-            entry.digest_hash(identity, Presence::Up(ExpiryPolicy::Membership))
+            entry.digest_hash(identity, HostPresence::Up(ExpiryPolicy::Membership))
         });
         own.fold(self.digest.root(), |root, hash| root ^ hash)
     }
 
     /// Newest timestamp among the host's tombstones that were dropped early because of
-    /// [`TOMBSTONES_MAX`](crate::TOMBSTONES_MAX). If a record of an unknown instance is not newer
-    /// than this, the instance may already be gone.
-    pub fn dropped_until(&self, hostname: &str) -> Option<Timestamp> {
+    /// [`HOST_TOMBSTONES_MAX`](crate::HOST_TOMBSTONES_MAX). If a record of an unknown instance is
+    /// not newer than this, the instance may already be gone.
+    pub fn newest_dropped_tombstone(&self, hostname: &str) -> Option<Timestamp> {
         self.hosts.get(hostname)?.dropped_until
     }
 
     /// Instances that differ from an older snapshot, in both versions, ordered by host and ID.
     /// After a few changes, the cost depends on their number alone.
     pub fn changes_since<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
-        match RecentChange::between(older.recent.as_ref(), self.recent.as_ref()) {
-            Some(changed) => self.differences_of(older, &changed),
+        match RecentChange::changed_between(older.recent.as_ref(), self.recent.as_ref()) {
+            Some(changed) => self.diff_instances(older, &changed),
             None => self.all_differences(older),
         }
     }
 
-    fn differences_of<'a>(
+    fn diff_instances<'a>(
         &'a self,
         older: &'a Self,
         changed: &BTreeSet<(&str, &str)>,

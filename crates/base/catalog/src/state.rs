@@ -29,17 +29,17 @@ use self::{deadlines::Deadlines, host_update::HostUpdate};
 use crate::{
     Change, ExpiryPolicy, HostRecords, Locality, PortClaim, Service, Snapshot, Status,
     TOMBSTONE_LIFESPAN, Timestamp, TunnelHost,
-    claims::{ClaimIndex, Claimants},
-    entry::{Presence, RecordEntry, Validity, lifespan},
+    claims::{ClaimIndex, ClaimantGroup},
+    entry::{HostPresence, RecordEntry, RecordValidity, lifespan},
 };
 
 /// Maximum number of tombstones kept for one host. The oldest are dropped first, and the newest
 /// dropped timestamp is remembered. A record of an unknown instance that is not newer than that
 /// timestamp is accepted only from the instance's own host.
-pub const TOMBSTONES_MAX: usize = 256;
+pub const HOST_TOMBSTONES_MAX: usize = 256;
 /// Maximum age of a record that needs refreshes. Older records are rejected, because the tombstone
 /// that would override them may already be deleted (Go Sidecar: tombstone lifespan + 1 min).
-pub const STALE_AFTER: Duration = Duration::from_secs(3 * 3600 + 60);
+pub const RECORD_AGE_MAX: Duration = Duration::from_secs(3 * 3600 + 60);
 /// Records timestamped further than this in the future are rejected: no later record could override
 /// them.
 pub const FUTURE_TIMESTAMP_MAX: Duration = Duration::from_secs(10 * 60);
@@ -56,7 +56,7 @@ pub struct Now {
 
 /// Author of a record, which determines how far the record is trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Author {
+pub enum RecordAuthor {
     /// This host. Its timestamps are accepted even if its clock was set back far.
     Own,
     /// A peer. A timestamp far in the future is rejected. A draining instance stays draining when
@@ -82,19 +82,20 @@ pub enum MergeOutcome {
 /// Reason for rejecting a record. The state is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordRejection {
-    /// Older than [`STALE_AFTER`].
+    /// Older than [`RECORD_AGE_MAX`].
     #[error("its stamp {0} is more than 3 h 1 min old")]
     Stale(Timestamp),
     /// Newer than [`FUTURE_TIMESTAMP_MAX`] from now.
     #[error("its stamp {0} is more than 10 min in the future; check that host's clock")]
     Future(Timestamp),
-    /// The instance is unknown, and the record is not newer than [`Snapshot::dropped_until`].
+    /// The instance is unknown, and the record is not newer than
+    /// [`Snapshot::newest_dropped_tombstone`].
     #[error("its stamp {0} is older than a dropped tombstone, and its host has not confirmed it")]
     Unconfirmed(Timestamp),
     /// The record's host already has [`HOST_INSTANCES_MAX`](crate::HOST_INSTANCES_MAX) other
     /// instances.
     #[error("its host has too many instances")]
-    NoRoom,
+    TooManyInstances,
 }
 
 /// All records this host knows. One task owns the state; all other tasks read
@@ -124,7 +125,7 @@ impl CatalogState {
     }
 
     /// Returns a clone that belongs to another host.
-    pub fn seen_from(&self, hostname: &str) -> Self {
+    pub fn clone_for_host(&self, hostname: &str) -> Self {
         let mut other = self.clone();
         other.view.hostname = hostname.into();
         other
@@ -145,7 +146,7 @@ impl CatalogState {
         // records.
         let needs_no_refresh =
             self.view.members.get(&*record.hostname) == Some(&ExpiryPolicy::Membership);
-        if !needs_no_refresh && record.updated < now.wall.minus(STALE_AFTER) {
+        if !needs_no_refresh && record.updated < now.wall.minus(RECORD_AGE_MAX) {
             return Err(RecordRejection::Stale(record.updated));
         }
         if record.updated > now.wall.plus(FUTURE_TIMESTAMP_MAX) {
@@ -162,11 +163,11 @@ impl CatalogState {
     pub fn apply(
         &mut self,
         record: impl Into<Arc<Service>>,
-        author: Author,
+        author: RecordAuthor,
         now: Now,
     ) -> Result<MergeOutcome, RecordRejection> {
         let mut record = record.into();
-        if author != Author::Own {
+        if author != RecordAuthor::Own {
             self.check_timestamp(&record, now)?;
         }
         let host = self.view.hosts.get(&*record.hostname);
@@ -177,10 +178,10 @@ impl CatalogState {
             }
             // Go Sidecar never gossips that an instance is draining, so its next refresh would end
             // the drain.
-            if author != Author::Own
+            if author != RecordAuthor::Own
                 && stored.status == Status::Draining
                 && record.status == Status::Alive
-                && self.presence(&record.hostname) != Presence::Up(ExpiryPolicy::Membership)
+                && self.presence(&record.hostname) != HostPresence::Up(ExpiryPolicy::Membership)
             {
                 Arc::make_mut(&mut record).status = Status::Draining;
             }
@@ -190,12 +191,13 @@ impl CatalogState {
             if record.is_tombstone() {
                 return Ok(MergeOutcome::Known);
             }
-            if author == Author::Peer {
+            if author == RecordAuthor::Peer {
                 return Err(RecordRejection::Unconfirmed(record.updated));
             }
         }
-        if author != Author::Own && host.is_some_and(|host| host.lacks_capacity_for(&record)) {
-            return Err(RecordRejection::NoRoom);
+        if author != RecordAuthor::Own && host.is_some_and(|host| host.lacks_capacity_for(&record))
+        {
+            return Err(RecordRejection::TooManyInstances);
         }
         let name = match host {
             Some(host) => host.name.clone(),
@@ -208,14 +210,14 @@ impl CatalogState {
         };
         let presence = self.presence(&name);
         let updated = record.updated;
-        if presence == Presence::Down {
+        if presence == HostPresence::Down {
             // The record must not outlive the host's down state, or it would read as alive.
             let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
             self.deadlines.set(&name, None, Some(forgotten));
-            self.revise_silence(&record);
+            self.remove_changed_silent_instance(&record);
         }
         let mut changes = self.update_host(&name, (presence, presence), updated, |update| {
-            update.put(record, Validity::Valid, now.monotonic);
+            update.put(record, RecordValidity::Valid, now.monotonic);
         });
         // `update_host` marks all changes as derived, but this one comes from a record.
         let change = changes.pop();
@@ -236,7 +238,7 @@ impl CatalogState {
         };
         self.member_up(&record.hostname, ExpiryPolicy::Membership, now);
         // A duplicate that is not newer leaves the state unchanged.
-        let _ = self.apply(record, Author::Own, now);
+        let _ = self.apply(record, RecordAuthor::Own, now);
     }
 
     /// Marks a member as up after it has joined, returned or changed its expiry policy: readers see
@@ -252,7 +254,7 @@ impl CatalogState {
     /// instances that have such a port and an older record as `Unknown`, until a newer record
     /// arrives. Peers get the records unchanged.
     pub fn member_returned(&mut self, name: &str, started: Timestamp, now: Now) -> Vec<Change> {
-        if self.presence(name) != Presence::Down {
+        if self.presence(name) != HostPresence::Down {
             return Vec::new();
         }
         self.mark_up(name, ExpiryPolicy::Membership, Some(started), now)
@@ -266,17 +268,17 @@ impl CatalogState {
         now: Now,
     ) -> Vec<Change> {
         let before = self.presence(name);
-        if before == Presence::Up(upkeep) {
+        if before == HostPresence::Up(upkeep) {
             return Vec::new();
         }
         let name = self.shared_name(name);
         self.view.members.insert_mut(name.clone(), upkeep);
         self.view.departed.remove_mut(&name);
-        self.end_silence(&name);
+        self.unmark_host_silent(&name);
         self.view.topology += 1;
         self.deadlines.set(&name, None, None);
         // Restarts all lifespans: no refresh could arrive while the host was away.
-        self.reevaluate_host(&name, (before, Presence::Up(upkeep)), valid_since, now)
+        self.reevaluate_host(&name, (before, HostPresence::Up(upkeep)), valid_since, now)
     }
 
     /// Sets a member's zone and region; `None` if they are unknown.
@@ -312,7 +314,7 @@ impl CatalogState {
     /// returns.
     pub fn member_down(&mut self, name: &str, now: Now) -> Vec<Change> {
         let before = self.presence(name);
-        if before == Presence::Down {
+        if before == HostPresence::Down {
             return Vec::new();
         }
         let name = self.shared_name(name);
@@ -324,15 +326,15 @@ impl CatalogState {
         self.view.topology += 1;
         let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
         self.deadlines.set(&name, None, Some(forgotten));
-        self.reevaluate_host(&name, (before, Presence::Down), None, now)
+        self.reevaluate_host(&name, (before, HostPresence::Down), None, now)
     }
 
     /// Handles deadlines that have passed: records not refreshed read as tombstones, old tombstones
     /// are forgotten.
     pub fn expire(&mut self, now: Now) -> Vec<Change> {
-        self.advance_silences(now);
+        self.advance_silent_hosts(now);
         let mut changes = Vec::new();
-        while let Some((at, (host, id))) = self.deadlines.pop(now.monotonic) {
+        while let Some((at, (host, id))) = self.deadlines.pop_expired(now.monotonic) {
             let Some(id) = id else {
                 // Host that is down: none of its records is in the digest, has another deadline, or
                 // is visible other than as a tombstone.
@@ -346,14 +348,14 @@ impl CatalogState {
             let Some(entry) = self.entry(&host, &id) else {
                 continue;
             };
-            let (gone, record) = (entry.visible().is_tombstone(), entry.record.clone());
+            let (gone, record) = (entry.visible_record().is_tombstone(), entry.record.clone());
             let presence = self.presence(&host);
             let news = self.update_host(&host, (presence, presence), now.wall, |update| {
                 if gone {
                     update.forget(&id);
                 } else {
                     let received = at - lifespan(record.status);
-                    update.put(record, Validity::Overdue, received);
+                    update.put(record, RecordValidity::Overdue, received);
                 }
             });
             changes.extend(news);
@@ -364,15 +366,15 @@ impl CatalogState {
     /// Removes every record timestamped after `limit`, including own ones, as if never received: no
     /// tombstone remains, and older records may arrive again. Visits all records.
     pub fn forget_newer_than(&mut self, limit: Timestamp, now: Now) -> Vec<Change> {
-        self.forget(now, |_, updated| updated > limit)
+        self.forget_matching(now, |_, updated| updated > limit)
     }
 
     /// Removes all records, tombstones included, of every host but this one, and forgets which
     /// hosts are down. Members stay members. Visits all records.
-    pub fn forget_others(&mut self, hostname: &str, now: Now) -> Vec<Change> {
-        self.end_silences(|_| true);
-        let changes = self.forget(now, |host, _| host != hostname);
-        let down: Vec<Arc<str>> = self.deadlines.down().cloned().collect();
+    pub fn forget_other_hosts(&mut self, hostname: &str, now: Now) -> Vec<Change> {
+        self.unmark_silent_hosts(|_| true);
+        let changes = self.forget_matching(now, |host, _| host != hostname);
+        let down: Vec<Arc<str>> = self.deadlines.down_hosts().cloned().collect();
         for name in down.iter().filter(|name| ***name != *hostname) {
             self.deadlines.set(name, None, None);
         }
@@ -391,7 +393,11 @@ impl CatalogState {
         })
     }
 
-    fn forget(&mut self, now: Now, should_remove: impl Fn(&str, Timestamp) -> bool) -> Vec<Change> {
+    fn forget_matching(
+        &mut self,
+        now: Now,
+        should_remove: impl Fn(&str, Timestamp) -> bool,
+    ) -> Vec<Change> {
         let mut changes = Vec::new();
         for (name, host) in &self.view.hosts.clone() {
             let ids = host.entries.iter();
@@ -439,7 +445,7 @@ impl CatalogState {
     }
 
     /// The instances in a group, as readers see them.
-    pub fn claimants(&self, group: Claimants) -> impl Iterator<Item = &Service> {
+    pub fn claimants(&self, group: ClaimantGroup) -> impl Iterator<Item = &Service> {
         let keys = self.claims.claimants(group);
         keys.filter_map(|(host, id)| self.view.service(host, id).map(Arc::as_ref))
     }
@@ -448,11 +454,11 @@ impl CatalogState {
         self.view.hosts.get(hostname)?.entries.get(id)
     }
 
-    fn presence(&self, name: &str) -> Presence {
+    fn presence(&self, name: &str) -> HostPresence {
         match self.view.members.get(name) {
-            Some(upkeep) => Presence::Up(*upkeep),
-            None if self.deadlines.is_down(name) => Presence::Down,
-            None => Presence::Unknown,
+            Some(upkeep) => HostPresence::Up(*upkeep),
+            None if self.deadlines.is_down(name) => HostPresence::Down,
+            None => HostPresence::Unknown,
         }
     }
 
@@ -469,7 +475,7 @@ impl CatalogState {
     fn reevaluate_host(
         &mut self,
         name: &Arc<str>,
-        presences: (Presence, Presence),
+        presences: (HostPresence, HostPresence),
         valid_since: Option<Timestamp>,
         now: Now,
     ) -> Vec<Change> {
@@ -479,9 +485,9 @@ impl CatalogState {
             for record in records {
                 let validity = match valid_since {
                     Some(since) if record.updated < since && record.has_ephemeral_port() => {
-                        Validity::Unverified
+                        RecordValidity::Unverified
                     }
-                    _ => Validity::Valid,
+                    _ => RecordValidity::Valid,
                 };
                 update.put(record, validity, now.monotonic);
             }
@@ -493,7 +499,7 @@ impl CatalogState {
     fn update_host(
         &mut self,
         name: &Arc<str>,
-        (before, presence): (Presence, Presence),
+        (before, presence): (HostPresence, HostPresence),
         at: Timestamp,
         change: impl FnOnce(&mut HostUpdate<'_>),
     ) -> Vec<Change> {

@@ -10,7 +10,7 @@ const NAME_BYTES_MAX: usize = 128;
 /// The value of the label `Sticky`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Sticky {
+pub enum StickyMode {
     /// The proxy sets a cookie that names the instance.
     OwnCookie,
     /// The value of this cookie selects the instance.
@@ -21,7 +21,7 @@ pub enum Sticky {
     Client,
 }
 
-impl Sticky {
+impl StickyMode {
     /// Parses `cookie`, `cookie:NAME`, `header:NAME` or `client`.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(2, ':').map(str::trim);
@@ -42,7 +42,7 @@ impl Sticky {
     }
 }
 
-impl fmt::Display for Sticky {
+impl fmt::Display for StickyMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::OwnCookie => f.write_str("cookie"),

@@ -11,23 +11,23 @@
 
 use std::net::IpAddr;
 
-use crate::{ClaimState, Port, PortAccess, Sticky};
+use crate::{ClaimState, Port, PortAccess, StickyMode};
 
 /// Prefix of the port type in the entry that carries the tags.
-const TYPE_PREFIX: &str = "traits ";
-const PROJECT: &str = "project";
-const DATA: &str = "data";
-const COPY: &str = "copy";
-const STICKY: &str = "sticky";
-const BACKUP: &str = "backup";
-const CLOSE: &str = "close";
-const FORMER: &str = "former";
-const ANYWHERE: &str = "anywhere";
-const OBSERVED: &str = "observed";
-const REFUSES: &str = "refuses";
-const HELD: &str = "held";
+const TAGS_PORT_TYPE_PREFIX: &str = "traits ";
+const PROJECT_TAG: &str = "project";
+const DATA_TAG: &str = "data";
+const DATA_TAG_COPY_VALUE: &str = "copy";
+const STICKY_TAG: &str = "sticky";
+const BACKUP_TAG: &str = "backup";
+const CLOSE_CONNECTIONS_TAG: &str = "close";
+const FORMER_ADDRESSES_TAG: &str = "former";
+const ANY_LOCALITY_TAG: &str = "anywhere";
+const OBSERVED_PORTS_TAG: &str = "observed";
+const REFUSING_PORTS_TAG: &str = "refuses";
+const HELD_BY_DEPLOY_TAG: &str = "held";
 /// Agents of 0.5.0 also route by this tag, but set it only until the check has passed once.
-const FALLBACK: &str = "unproven";
+const FALLBACK_TAG: &str = "unproven";
 
 /// Space-separated tags of an instance, such as `data` or `project=db,web`. Most instances have
 /// none.
@@ -38,19 +38,19 @@ impl Tags {
     /// Whether the instance is part of a Compose project: its service is named `PROJECT/SERVICE`,
     /// and containers on other hosts reach it through stand-ins (local placeholder containers).
     pub fn is_in_project(&self) -> bool {
-        self.value(PROJECT).is_some()
+        self.value(PROJECT_TAG).is_some()
     }
 
     /// The services in the project's Compose file, which let a host distinguish projects with the
     /// same name.
     pub fn project_services(&self) -> impl Iterator<Item = &str> {
-        let names = self.value(PROJECT).unwrap_or_default().split(',');
+        let names = self.value(PROJECT_TAG).unwrap_or_default().split(',');
         names.filter(|name| !name.is_empty())
     }
 
     /// Makes the instance part of a project. `services` has commas between the names.
     pub fn set_project(&mut self, services: &str) {
-        self.add(PROJECT, services);
+        self.add(PROJECT_TAG, services);
     }
 
     /// Removes the names of [`Self::project_services`].
@@ -61,10 +61,10 @@ impl Tags {
     /// Keeps only the [`Self::project_services`] for which `is_kept` returns `true`.
     pub fn retain_project_services(&mut self, is_kept: impl Fn(&str) -> bool) {
         let names = Vec::from_iter(self.project_services().filter(|name| is_kept(name))).join(",");
-        let kept = format!("{PROJECT}={names}");
+        let kept = format!("{PROJECT_TAG}={names}");
         let words = self.0.split(' ').map(|word| match word.split_once('=') {
-            Some((PROJECT, _)) if names.is_empty() => PROJECT,
-            Some((PROJECT, _)) => &kept,
+            Some((PROJECT_TAG, _)) if names.is_empty() => PROJECT_TAG,
+            Some((PROJECT_TAG, _)) => &kept,
             _ => word,
         });
         self.0 = Vec::from_iter(words).join(" ").into();
@@ -72,115 +72,121 @@ impl Tags {
 
     /// Whether the instance stores data that an instance on another host would not have.
     pub fn has_data(&self) -> bool {
-        self.value(DATA).is_some()
+        self.value(DATA_TAG).is_some()
     }
 
     /// See [`Self::has_data`].
-    pub fn set_data(&mut self) {
-        self.add(DATA, "");
+    pub fn set_has_data(&mut self) {
+        self.add(DATA_TAG, "");
     }
 
     /// Whether the instance has data, but its owner still wants it to serve alongside instances on
     /// other hosts.
-    pub fn is_accepted_copy(&self) -> bool {
-        self.value(DATA) == Some(COPY)
+    pub fn is_accepted_data_copy(&self) -> bool {
+        self.value(DATA_TAG) == Some(DATA_TAG_COPY_VALUE)
     }
 
-    /// See [`Self::is_accepted_copy`].
-    pub fn set_accepted_copy(&mut self) {
-        self.add(DATA, COPY);
+    /// See [`Self::is_accepted_data_copy`].
+    pub fn set_accepted_data_copy(&mut self) {
+        self.add(DATA_TAG, DATA_TAG_COPY_VALUE);
     }
 
     /// Whether the instance gets traffic only if it runs on its service's [home](crate::Homes), the
     /// host that holds the service's data.
     pub fn needs_home(&self) -> bool {
-        self.has_data() && !self.is_accepted_copy()
+        self.has_data() && !self.is_accepted_data_copy()
     }
 
     /// The service's sticky session mode, if any.
-    pub fn sticky(&self) -> Option<Sticky> {
-        Sticky::parse(self.value(STICKY)?)
+    pub fn sticky(&self) -> Option<StickyMode> {
+        StickyMode::parse(self.value(STICKY_TAG)?)
     }
 
     /// See [`Self::sticky`].
-    pub fn set_sticky(&mut self, sticky: &Sticky) {
-        self.add(STICKY, &sticky.to_string());
+    pub fn set_sticky(&mut self, sticky: &StickyMode) {
+        self.add(STICKY_TAG, &sticky.to_string());
     }
 
     /// Whether the instance gets traffic only while no other instance is healthy.
     pub fn is_backup(&self) -> bool {
-        self.value(BACKUP).is_some()
+        self.value(BACKUP_TAG).is_some()
     }
 
     /// See [`Self::is_backup`].
     pub fn set_backup(&mut self) {
-        self.add(BACKUP, "");
+        self.add(BACKUP_TAG, "");
     }
 
     /// Whether open connections to the instances of its service are closed when these fail.
     pub fn closes_connections(&self) -> bool {
-        self.value(CLOSE).is_some()
+        self.value(CLOSE_CONNECTIONS_TAG).is_some()
     }
 
     /// See [`Self::closes_connections`].
     pub fn set_closes_connections(&mut self) {
-        self.add(CLOSE, "");
+        self.add(CLOSE_CONNECTIONS_TAG, "");
     }
 
     /// Addresses that the instance's DNS names no longer resolve to. With
     /// [`Self::closes_connections`], connections to them are closed.
     pub fn former_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let addresses = self.value(FORMER).unwrap_or_default().split(',');
+        let addresses = self
+            .value(FORMER_ADDRESSES_TAG)
+            .unwrap_or_default()
+            .split(',');
         addresses.filter_map(|address| address.parse().ok())
     }
 
     /// Replaces the [`Self::former_addresses`].
     pub fn set_former_addresses(&mut self, addresses: &[IpAddr]) {
-        self.remove(FORMER);
+        self.remove(FORMER_ADDRESSES_TAG);
         if !addresses.is_empty() {
             let addresses = Vec::from_iter(addresses.iter().map(IpAddr::to_string));
-            self.add(FORMER, &addresses.join(","));
+            self.add(FORMER_ADDRESSES_TAG, &addresses.join(","));
         }
     }
 
     /// Whether the instance is published on a loopback address and has `Locality=any`. For other
     /// instances, `any` is the default.
-    pub fn is_used_anywhere(&self) -> bool {
-        self.value(ANYWHERE).is_some()
+    pub fn has_any_locality(&self) -> bool {
+        self.value(ANY_LOCALITY_TAG).is_some()
     }
 
-    /// See [`Self::is_used_anywhere`].
-    pub fn set_used_anywhere(&mut self) {
-        self.add(ANYWHERE, "");
+    /// See [`Self::has_any_locality`].
+    pub fn set_any_locality(&mut self) {
+        self.add(ANY_LOCALITY_TAG, "");
     }
 
     /// How many ports at the end of the port list are named ports that were observed but not
     /// declared by the container.
-    pub fn observed_ports(&self) -> usize {
-        self.value(OBSERVED)
+    pub fn observed_port_count(&self) -> usize {
+        self.value(OBSERVED_PORTS_TAG)
             .and_then(|count| count.parse().ok())
             .unwrap_or(0)
     }
 
-    /// See [`Self::observed_ports`].
+    /// See [`Self::observed_port_count`].
     pub fn set_observed_ports(&mut self, count: usize) {
         if count > 0 {
-            self.add(OBSERVED, &count.to_string());
+            self.add(OBSERVED_PORTS_TAG, &count.to_string());
         }
     }
 
     /// Whether this named TCP port refuses connections: it is declared, but no process listens
     /// there yet.
     pub fn is_refusing_port(&self, port: u16) -> bool {
-        let mut ports = self.value(REFUSES).unwrap_or_default().split(',');
+        let mut ports = self
+            .value(REFUSING_PORTS_TAG)
+            .unwrap_or_default()
+            .split(',');
         ports.any(|other| other.parse() == Ok(port))
     }
 
     /// See [`Self::is_refusing_port`].
-    pub fn set_refusing(&mut self, ports: &[u16]) {
+    pub fn set_refusing_ports(&mut self, ports: &[u16]) {
         if !ports.is_empty() {
             self.add(
-                REFUSES,
+                REFUSING_PORTS_TAG,
                 &Vec::from_iter(ports.iter().map(u16::to_string)).join(","),
             );
         }
@@ -190,34 +196,34 @@ impl Tags {
     /// service is healthy. This applies if its only check is a Docker `healthcheck`, which would
     /// not block any traffic under plain Compose.
     pub fn is_fallback(&self) -> bool {
-        self.value(FALLBACK).is_some()
+        self.value(FALLBACK_TAG).is_some()
     }
 
     /// See [`Self::is_fallback`].
     pub fn set_fallback(&mut self) {
-        self.add(FALLBACK, "");
+        self.add(FALLBACK_TAG, "");
     }
 
     /// Removes [`Self::is_fallback`], so that only its status counts.
     pub fn clear_fallback(&mut self) {
-        self.remove(FALLBACK);
+        self.remove(FALLBACK_TAG);
     }
 
     /// Whether the instance is draining only because a deploy holds it back. The next agent on its
     /// host must not restore that as a drain.
-    pub fn is_held(&self) -> bool {
-        self.value(HELD).is_some()
+    pub fn is_held_by_deploy(&self) -> bool {
+        self.value(HELD_BY_DEPLOY_TAG).is_some()
     }
 
-    /// See [`Self::is_held`].
-    pub fn set_held(&mut self) {
-        self.add(HELD, "");
+    /// See [`Self::is_held_by_deploy`].
+    pub fn set_held_by_deploy(&mut self) {
+        self.add(HELD_BY_DEPLOY_TAG, "");
     }
 
     /// Whether other hosts must see a failed check during a drain, because it ends connections or
     /// sessions.
-    pub fn fails_despite_drain(&self) -> bool {
-        self.closes_connections() || self.sticky() == Some(Sticky::OwnCookie)
+    pub fn reports_failure_while_draining(&self) -> bool {
+        self.closes_connections() || self.sticky() == Some(StickyMode::OwnCookie)
     }
 
     fn value(&self, name: &str) -> Option<&str> {
@@ -248,7 +254,7 @@ impl Tags {
     /// tags.
     pub(crate) fn to_gossip_entry(&self) -> Option<Port> {
         (!self.0.is_empty()).then(|| Port {
-            kind: format!("{TYPE_PREFIX}{}", self.0),
+            kind: format!("{TAGS_PORT_TYPE_PREFIX}{}", self.0),
             port: 0,
             service_port: 0,
             ip: String::new(),
@@ -260,7 +266,13 @@ impl Tags {
     /// Removes and parses the tags entry of a gossiped `Ports` list: the inverse of
     /// [`Self::to_gossip_entry`].
     pub(crate) fn take_from(ports: &mut Vec<Port>) -> Option<Self> {
-        let traits = Self(ports.last()?.kind.strip_prefix(TYPE_PREFIX)?.into());
+        let traits = Self(
+            ports
+                .last()?
+                .kind
+                .strip_prefix(TAGS_PORT_TYPE_PREFIX)?
+                .into(),
+        );
         // Any other entry stays, so that the record is passed on unchanged.
         let entry = traits.to_gossip_entry()?;
         ports.pop_if(|last| *last == entry)?;
@@ -279,7 +291,7 @@ mod tests {
     fn database() -> Service {
         let mut record = service("a", "1", 1, Status::Alive);
         record.traits.set_project("db, web");
-        record.traits.set_data();
+        record.traits.set_has_data();
         record
     }
 

@@ -5,28 +5,31 @@ use crate::{Port, Protocol, Service, Status, Timestamp};
 use gotemplate::{Object, Record, Time, Value};
 
 /// Name of the type in Go; error messages quote it, and template functions check for it.
-pub const TYPE_NAME: &str = "*service.Service";
+pub const GO_TYPE_NAME: &str = "*service.Service";
 
 /// Record with its fields converted to template values once.
 #[derive(Debug)]
-pub struct Instance {
+pub struct TemplateInstance {
     service: Service,
     fields: Record,
 }
 
-impl Instance {
+impl TemplateInstance {
     /// Template value of this record.
     pub fn new(service: &Service) -> Self {
         let fields = Record::new(
-            TYPE_NAME,
+            GO_TYPE_NAME,
             [
                 ("ID", service.id.as_str().into()),
                 ("Name", service.name.as_str().into()),
                 ("Image", service.image.as_str().into()),
-                ("Created", time(service.created)),
+                ("Created", timestamp_to_value(service.created)),
                 ("Hostname", service.hostname.as_str().into()),
-                ("Ports", Value::list(service.port_list().iter().map(port))),
-                ("Updated", time(service.updated)),
+                (
+                    "Ports",
+                    Value::list(service.port_list().iter().map(port_to_value)),
+                ),
+                ("Updated", timestamp_to_value(service.updated)),
                 ("ProxyMode", service.proxy_mode.as_str().into()),
                 ("Status", Value::Int(service.status.as_wire().into())),
             ],
@@ -42,7 +45,7 @@ impl Instance {
         &self.service
     }
 
-    fn property(&self, method: &str) -> Option<Value> {
+    fn call_getter(&self, method: &str) -> Option<Value> {
         let service = &self.service;
         Some(match method {
             "IsAlive" => service.is_alive().into(),
@@ -65,14 +68,14 @@ impl Instance {
         match (number.as_int(), kind.as_str()) {
             (Some(number), Some(kind)) => Ok(Protocol::parse(kind)
                 .map_or(Value::Int64(-1), |protocol| {
-                    real_port(&self.service, Some(number), protocol)
+                    instance_port_value(&self.service, Some(number), protocol)
                 })),
             _ => Err("wrong type of args: want an integer and a string".to_owned()),
         }
     }
 }
 
-impl Object for Instance {
+impl Object for TemplateInstance {
     fn type_name(&self) -> &str {
         self.fields.type_name()
     }
@@ -85,7 +88,7 @@ impl Object for Instance {
         if method == "PortForServicePort" {
             return Some(self.port_for_service_port(arguments));
         }
-        let value = self.property(method)?;
+        let value = self.call_getter(method)?;
         Some(if arguments.is_empty() {
             Ok(value)
         } else {
@@ -101,7 +104,7 @@ impl Object for Instance {
     }
 }
 
-fn port(port: &Port) -> Value {
+fn port_to_value(port: &Port) -> Value {
     Value::object(Record::new(
         "service.Port",
         [
@@ -114,14 +117,18 @@ fn port(port: &Port) -> Value {
 }
 
 /// Converts a timestamp to a value of Go's `time.Time` in UTC.
-pub fn time(timestamp: Timestamp) -> Value {
+pub fn timestamp_to_value(timestamp: Timestamp) -> Value {
     // Both types hold the same range.
     let moment = jiff::Timestamp::from_nanosecond(timestamp.as_unix_nanos());
     Time::utc(moment.unwrap_or_default()).into()
 }
 
 /// The real port behind a ServicePort, or -1.
-pub fn real_port(service: &Service, service_port: Option<i64>, protocol: Protocol) -> Value {
+pub fn instance_port_value(
+    service: &Service,
+    service_port: Option<i64>,
+    protocol: Protocol,
+) -> Value {
     let port = service_port
         .and_then(|number| u16::try_from(number).ok())
         .and_then(|number| service.port_for_service_port(number, protocol));

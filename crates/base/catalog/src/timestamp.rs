@@ -48,13 +48,13 @@ impl Timestamp {
     /// Later by `duration`, clamped.
     #[must_use]
     pub fn plus(self, duration: Duration) -> Self {
-        Self::from_unix_nanos(self.as_unix_nanos() + nanos(duration))
+        Self::from_unix_nanos(self.as_unix_nanos() + duration_to_nanos(duration))
     }
 
     /// Earlier by `duration`, clamped.
     #[must_use]
     pub fn minus(self, duration: Duration) -> Self {
-        Self::from_unix_nanos(self.as_unix_nanos() - nanos(duration))
+        Self::from_unix_nanos(self.as_unix_nanos() - duration_to_nanos(duration))
     }
 
     /// The next representable instant: one nanosecond later.
@@ -70,7 +70,7 @@ impl Timestamp {
     }
 }
 
-fn nanos(duration: Duration) -> i128 {
+fn duration_to_nanos(duration: Duration) -> i128 {
     i128::try_from(duration.as_nanos()).unwrap_or(i128::MAX / 4)
 }
 

@@ -16,7 +16,8 @@ use std::{
 };
 
 use catalog::{
-    Author, CatalogState, Change, ExpiryPolicy, Now, Service, Snapshot, Status, Timestamp, json,
+    CatalogState, Change, ExpiryPolicy, Now, RecordAuthor, Service, Snapshot, Status, Timestamp,
+    json,
 };
 use serde_json::Value;
 
@@ -45,7 +46,7 @@ fn received(members: &[&str], records: Vec<Service>) -> (CatalogState, Now) {
         state.member_up(member, ExpiryPolicy::Refresh, now);
     }
     for record in records {
-        state.apply(record, Author::Peer, now).unwrap();
+        state.apply(record, RecordAuthor::Peer, now).unwrap();
     }
     (state, now)
 }
@@ -95,7 +96,7 @@ fn state_documents_match_recordings() {
         let snapshot = stamped(merged(records_of_state(&recorded)), &document);
         assert_eq!(json::encode_state(&snapshot), recorded, "{file}");
         // No record is derived, so peers receive the same document.
-        assert_eq!(json::encode_replica(&snapshot), recorded, "{file}");
+        assert_eq!(json::encode_push_pull_state(&snapshot), recorded, "{file}");
     }
 }
 
@@ -120,7 +121,7 @@ fn watch_documents_match_recordings() {
     ] {
         let recorded = vector(&format!("http/{file}"));
         let snapshot = merged(records_by_name(&serde_json::from_str(&recorded).unwrap()));
-        assert_eq!(json::encode_by_name(&snapshot), recorded, "{file}");
+        assert_eq!(json::encode_services_by_name(&snapshot), recorded, "{file}");
     }
 }
 
@@ -316,7 +317,7 @@ fn malformed_record_does_not_hide_the_others() {
 #[test]
 fn strings_are_escaped_like_go() {
     let mut out = String::new();
-    json::write_text(&mut out, "<a href=\"x\">&\u{2028}\u{1}\u{7f}\t\\é</a>");
+    json::write_json_string(&mut out, "<a href=\"x\">&\u{2028}\u{1}\u{7f}\t\\é</a>");
     assert_eq!(
         out,
         "\"\\u003ca href=\\\"x\\\"\\u003e\\u0026\\u2028\\u0001\u{7f}\\t\\\\é\\u003c/a\\u003e\""
@@ -326,7 +327,7 @@ fn strings_are_escaped_like_go() {
 #[test]
 fn empty_snapshot_is_a_valid_document() {
     let empty = Snapshot::empty("web-01", "lab");
-    assert_eq!(json::encode_by_name(&empty), "{}");
+    assert_eq!(json::encode_services_by_name(&empty), "{}");
     assert_eq!(
         json::encode_services(&empty),
         "{\n  \"Services\": {},\n  \"ClusterName\": \"lab\"\n}"
@@ -356,5 +357,5 @@ fn expired_record_is_left_out_of_the_replica() {
         monotonic: start.monotonic + later,
     });
     assert!(json::encode_state(state.snapshot()).contains("\"Status\":1"));
-    assert!(json::encode_replica(state.snapshot()).starts_with("{\"Servers\":{},"));
+    assert!(json::encode_push_pull_state(state.snapshot()).starts_with("{\"Servers\":{},"));
 }

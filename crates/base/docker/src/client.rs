@@ -1,9 +1,9 @@
 //! The Docker API client and its read-only requests. Every wait has a timeout and every body a size
 //! limit.
 //!
-//! After [`DockerClient::negotiate`], paths contain the API version that the daemon reports, since
-//! it always accepts its own. An unversioned path means the same version. Sources: the Docker
-//! Engine API reference, and the responses of Docker 20.10.
+//! After [`DockerClient::negotiate_api_version`], paths contain the API version that the daemon
+//! reports, since it always accepts its own. An unversioned path means the same version. Sources:
+//! the Docker Engine API reference, and the responses of Docker 20.10.
 
 mod mutations;
 #[cfg(test)]
@@ -35,8 +35,8 @@ use crate::{
     response::Response,
     transport::{RequestBody, Transport},
     types::{
-        self, Container, ContainerDetails, ContainerInspect, EngineEvent, EventAction, IdOnly,
-        Image, Info, LastRun, Listing, Network, Volume, Volumes, short_id,
+        self, Container, ContainerDetails, ContainerInspect, ContainerListing, DaemonInfo,
+        EngineEvent, EventAction, IdOnly, Image, LastRun, Network, Volume, Volumes, short_id,
     },
 };
 
@@ -52,13 +52,13 @@ const LISTING_BYTES_MAX: usize = 64 << 20;
 /// Maximum sizes of an event, and of the description of one container. Both hold the container's
 /// labels.
 const EVENT_BYTES_MAX: usize = 4 << 20;
-const INSPECTED_BYTES_MAX: usize = 8 << 20;
+const INSPECT_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of the `/info` response, which is usually a few kilobytes.
 const INFO_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of the last lines of a log.
 const LOG_BYTES_MAX: usize = 8 << 20;
 /// Nanoseconds of a second.
-const NANOS: i64 = 1_000_000_000;
+const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// Pings the Docker daemon at `endpoint`, and returns the API version that it reports.
 ///
@@ -73,7 +73,7 @@ pub async fn ping_engine(
         timeout,
         ..DockerClient::new(endpoint.clone(), resolver.clone())
     };
-    Ok(client.get("/_ping").await?.version())
+    Ok(client.get("/_ping").await?.api_version())
 }
 
 /// A client for one Docker or Podman daemon.
@@ -122,18 +122,18 @@ impl DockerClient {
 
     /// Selects the API version for the paths of later requests, and determines whether the Docker
     /// daemon is on this host.
-    pub async fn negotiate(&mut self) -> Result<(), EngineError> {
+    pub async fn negotiate_api_version(&mut self) -> Result<(), EngineError> {
         let version = match self.get("/_ping").await {
             Ok(response) => {
-                self.software = response.software();
-                response.version()
+                self.software = response.daemon_name_and_version();
+                response.api_version()
             }
             // A Docker socket proxy may deny pings but allow other requests.
             Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => None,
             Err(error) => return Err(error),
         };
         self.version_prefix = version.map_or_else(String::new, |version| format!("/v{version}"));
-        self.is_local = self.transport.has_own_address().await?;
+        self.is_local = self.transport.is_daemon_local().await?;
         Ok(())
     }
 
@@ -147,14 +147,14 @@ impl DockerClient {
 
     /// Name and version of the daemon, such as `Docker 20.10.24`; the text `the engine` if it
     /// reported none.
-    pub fn software(&self) -> &str {
+    pub fn daemon_name_and_version(&self) -> &str {
         self.software.as_deref().unwrap_or("the engine")
     }
 
     /// Whether an event reports the signal with which the Docker daemon stops a container. Podman
     /// has none.
     pub fn reports_signals(&self) -> bool {
-        !self.software().starts_with("Libpod")
+        !self.daemon_name_and_version().starts_with("Libpod")
     }
 
     /// Whether a restarted daemon stops the running containers and starts them with new ports, as
@@ -173,7 +173,7 @@ impl DockerClient {
     }
 
     /// Whether the Docker daemon was at an address of this host at the last
-    /// [`DockerClient::negotiate`].
+    /// [`DockerClient::negotiate_api_version`].
     pub fn is_local(&self) -> bool {
         self.is_local
     }
@@ -191,11 +191,11 @@ impl DockerClient {
     }
 
     /// Fetches the daemon's `/info`.
-    pub async fn info(&self) -> Result<Info, EngineError> {
+    pub async fn info(&self) -> Result<DaemonInfo, EngineError> {
         let response = self.get(&format!("{}/info", self.version_prefix)).await?;
-        let software = response.software();
+        let software = response.daemon_name_and_version();
         let body = response.read_body(INFO_BYTES_MAX).await?;
-        let mut info: Info = serde_json::from_slice(&body).unwrap_or_default();
+        let mut info: DaemonInfo = serde_json::from_slice(&body).unwrap_or_default();
         info.is_podman = software
             .as_ref()
             .is_some_and(|software| software.starts_with("Libpod"));
@@ -204,17 +204,20 @@ impl DockerClient {
     }
 
     /// All containers, stopped ones included.
-    pub async fn list(&mut self) -> Result<Listing, EngineError> {
-        let listing = self.listing("/containers/json?all=1").await?;
+    pub async fn list_containers(&mut self) -> Result<ContainerListing, EngineError> {
+        let listing = self.fetch_listing("/containers/json?all=1").await?;
         let listed = |id: &String| listing.containers.iter().any(|listed| listed.id == *id);
         self.images.retain(|id, _| listed(id));
         Ok(listing)
     }
 
     /// Lists only the container with this full ID. The listing is empty if it is not running.
-    pub async fn list_one(&mut self, id: &str) -> Result<Listing, EngineError> {
-        let path = format!("/containers/json?{}", query(&[Filter::Id(id)]));
-        let mut listing = self.listing(&path).await?;
+    pub async fn list_one(&mut self, id: &str) -> Result<ContainerListing, EngineError> {
+        let path = format!(
+            "/containers/json?{}",
+            filters_query_string(&[Filter::Id(id)])
+        );
+        let mut listing = self.fetch_listing(&path).await?;
         // The filter also matches longer IDs with this prefix.
         listing.containers.retain(|container| container.id == id);
         listing
@@ -225,21 +228,25 @@ impl DockerClient {
 
     /// All containers with this label, stopped ones included.
     pub async fn list_labelled(&self, label: &str) -> Result<Vec<Container>, EngineError> {
-        let path = format!("/containers/json?all=1&{}", query(&[Filter::Label(label)]));
-        Ok(types::parse_listing(&self.fetch(&path, LISTING_BYTES_MAX).await?)?.containers)
+        let path = format!(
+            "/containers/json?all=1&{}",
+            filters_query_string(&[Filter::Label(label)])
+        );
+        Ok(types::parse_listing(&self.get_body(&path, LISTING_BYTES_MAX).await?)?.containers)
     }
 
     /// Subscribes to container events. With `since` (Unix nanoseconds by the daemon's clock), also
     /// replays past events as far as the daemon still has them.
     pub async fn events(&self, since: Option<i64>) -> Result<EventStream, EngineError> {
-        const FILTER: &str = r#"{"type":["container","network","daemon","volume"],"event":["reload","create","start","die","died","stop","kill","destroy","remove","pause","unpause","rename","oom","health_status","connect","disconnect"]}"#;
-        self.filtered_events(FILTER, since).await
+        const EVENT_FILTER: &str = r#"{"type":["container","network","daemon","volume"],"event":["reload","create","start","die","died","stop","kill","destroy","remove","pause","unpause","rename","oom","health_status","connect","disconnect"]}"#;
+        self.filtered_events(EVENT_FILTER, since).await
     }
 
     /// Events of containers that are created or removed from now on.
     pub async fn create_and_remove_events(&self) -> Result<EventStream, EngineError> {
-        const FILTER: &str = r#"{"type":["container"],"event":["create","destroy","remove"]}"#;
-        self.filtered_events(FILTER, None).await
+        const EVENT_FILTER: &str =
+            r#"{"type":["container"],"event":["create","destroy","remove"]}"#;
+        self.filtered_events(EVENT_FILTER, None).await
     }
 
     /// Subscribes to the create, start, exit and remove events of containers with this label.
@@ -273,7 +280,8 @@ impl DockerClient {
             now.as_secs(),
             now.subsec_nanos()
         );
-        let lines = with_timeout(PAST_EVENTS_TIMEOUT, self.fetch(&path, LISTING_BYTES_MAX)).await;
+        let lines =
+            with_timeout(PAST_EVENTS_TIMEOUT, self.get_body(&path, LISTING_BYTES_MAX)).await;
         LastRun::from_events(
             lines
                 .unwrap_or_default()
@@ -289,7 +297,10 @@ impl DockerClient {
     ) -> Result<EventStream, EngineError> {
         let prefix = &self.version_prefix;
         let since = since.map_or_else(String::new, |at| {
-            let (seconds, nanos) = (at.div_euclid(NANOS), at.rem_euclid(NANOS));
+            let (seconds, nanos) = (
+                at.div_euclid(NANOS_PER_SECOND),
+                at.rem_euclid(NANOS_PER_SECOND),
+            );
             format!("&since={seconds}.{nanos:09}")
         });
         let path = format!("{prefix}/events?filters={}{since}", percent_encoded(filter));
@@ -308,22 +319,22 @@ impl DockerClient {
     }
 
     /// Inspects a container, running or not.
-    pub async fn describe(&self, id: &str) -> Result<ContainerInspect, EngineError> {
-        self.json(&container_path(id, "/json"), INSPECTED_BYTES_MAX)
+    pub async fn inspect_full(&self, id: &str) -> Result<ContainerInspect, EngineError> {
+        self.get_json(&container_path(id, "/json"), INSPECT_RESPONSE_BYTES_MAX)
             .await
     }
 
     /// Inspects all containers that match these filters, newest first. Containers that are removed
     /// in the meantime are left out.
-    pub async fn describe_all(
+    pub async fn inspect_matching(
         &self,
         filters: &[Filter<'_>],
     ) -> Result<Vec<ContainerInspect>, EngineError> {
-        let path = format!("/containers/json?all=1&{}", query(filters));
-        let listed: Option<Vec<IdOnly>> = self.json(&path, LISTING_BYTES_MAX).await?;
+        let path = format!("/containers/json?all=1&{}", filters_query_string(filters));
+        let listed: Option<Vec<IdOnly>> = self.get_json(&path, LISTING_BYTES_MAX).await?;
         let mut descriptions = Vec::new();
         for container in listed.unwrap_or_default() {
-            match self.describe(&container.id).await {
+            match self.inspect_full(&container.id).await {
                 Err(EngineError::NotFound { .. }) => {}
                 described => descriptions.push(described?),
             }
@@ -333,7 +344,7 @@ impl DockerClient {
 
     /// Inspects a container, and returns only the fields that the agent keeps.
     pub async fn inspect(&self, id: &str) -> Result<ContainerDetails, EngineError> {
-        self.describe(id).await.map(ContainerDetails::from)
+        self.inspect_full(id).await.map(ContainerDetails::from)
     }
 
     /// Like [`Self::inspect`], but only logs errors. For callers that expect occasional failures,
@@ -346,7 +357,7 @@ impl DockerClient {
 
     /// Returns a container's complete inspection as raw JSON, for copying its settings.
     pub async fn inspect_raw(&self, id: &str) -> Result<Value, EngineError> {
-        self.json(&container_path(id, "/json"), INSPECTED_BYTES_MAX)
+        self.get_json(&container_path(id, "/json"), INSPECT_RESPONSE_BYTES_MAX)
             .await
     }
 
@@ -354,18 +365,23 @@ impl DockerClient {
     pub async fn inspect_raw_with_image(&self, id: &str) -> Result<(Value, Value), EngineError> {
         let container = self.inspect_raw(id).await?;
         let path = image_path(container["Image"].as_str().unwrap_or_default(), "/json");
-        Ok((container, self.json(&path, INSPECTED_BYTES_MAX).await?))
+        Ok((
+            container,
+            self.get_json(&path, INSPECT_RESPONSE_BYTES_MAX).await?,
+        ))
     }
 
     /// The last lines of a container's log: first those of standard output, then those of standard
     /// error.
-    pub async fn log(&self, id: &str, lines: usize) -> Result<String, EngineError> {
+    pub async fn tail_logs(&self, id: &str, lines: usize) -> Result<String, EngineError> {
         let path = container_path(id, &format!("/logs?stdout=1&stderr=1&tail={lines}"));
-        Ok(types::log_text(&self.fetch(&path, LOG_BYTES_MAX).await?))
+        Ok(types::demultiplex_log(
+            &self.get_body(&path, LOG_BYTES_MAX).await?,
+        ))
     }
 
     /// A tar archive of a path in a container. The caller limits the reading, and may end it early.
-    pub async fn archive(
+    pub async fn download_archive(
         &self,
         id: &str,
         path: &str,
@@ -381,8 +397,8 @@ impl DockerClient {
 
     /// The names, with their tags, of the images that pass these filters.
     pub async fn image_names(&self, filters: &[Filter<'_>]) -> Result<Vec<String>, EngineError> {
-        let path = format!("/images/json?{}", query(filters));
-        let listed: Option<Vec<Image>> = self.json(&path, LISTING_BYTES_MAX).await?;
+        let path = format!("/images/json?{}", filters_query_string(filters));
+        let listed: Option<Vec<Image>> = self.get_json(&path, LISTING_BYTES_MAX).await?;
         Ok(listed
             .into_iter()
             .flatten()
@@ -392,50 +408,52 @@ impl DockerClient {
 
     /// The image with this name.
     pub async fn image(&self, name: &str) -> Result<Image, EngineError> {
-        self.json(&image_path(name, "/json"), INSPECTED_BYTES_MAX)
+        self.get_json(&image_path(name, "/json"), INSPECT_RESPONSE_BYTES_MAX)
             .await
     }
 
     /// The volumes that pass these filters, in no order.
     pub async fn volumes(&self, filters: &[Filter<'_>]) -> Result<Vec<Volume>, EngineError> {
-        let path = format!("/volumes?{}", query(filters));
-        let listed: Volumes = self.json(&path, LISTING_BYTES_MAX).await?;
+        let path = format!("/volumes?{}", filters_query_string(filters));
+        let listed: Volumes = self.get_json(&path, LISTING_BYTES_MAX).await?;
         Ok(listed.volumes.unwrap_or_default())
     }
 
     /// The volume with this name.
     pub async fn volume(&self, name: &str) -> Result<Volume, EngineError> {
         let path = format!("/volumes/{}", percent_encoded(name));
-        self.json(&path, INSPECTED_BYTES_MAX).await
+        self.get_json(&path, INSPECT_RESPONSE_BYTES_MAX).await
     }
 
     /// All networks.
     pub async fn networks(&self) -> Result<Vec<Network>, EngineError> {
-        self.json("/networks", LISTING_BYTES_MAX).await
+        self.get_json("/networks", LISTING_BYTES_MAX).await
     }
 
     /// The network with this name.
     pub async fn network(&self, name: &str) -> Result<Network, EngineError> {
         let path = format!("/networks/{}", percent_encoded(name));
-        self.json(&path, INSPECTED_BYTES_MAX).await
+        self.get_json(&path, INSPECT_RESPONSE_BYTES_MAX).await
     }
 
-    async fn json<T: DeserializeOwned>(
+    async fn get_json<T: DeserializeOwned>(
         &self,
         path: &str,
         bytes_max: usize,
     ) -> Result<T, EngineError> {
-        Ok(serde_json::from_slice(&self.fetch(path, bytes_max).await?)?)
+        Ok(serde_json::from_slice(
+            &self.get_body(path, bytes_max).await?,
+        )?)
     }
 
     /// GETs a path under the API version prefix, and returns the response body.
-    async fn fetch(&self, path: &str, bytes_max: usize) -> Result<Bytes, EngineError> {
+    async fn get_body(&self, path: &str, bytes_max: usize) -> Result<Bytes, EngineError> {
         let response = self.get(&format!("{}{path}", self.version_prefix)).await?;
         response.read_body(bytes_max).await
     }
 
-    async fn listing(&mut self, path: &str) -> Result<Listing, EngineError> {
-        let mut listing = types::parse_listing(&self.fetch(path, LISTING_BYTES_MAX).await?)?;
+    async fn fetch_listing(&mut self, path: &str) -> Result<ContainerListing, EngineError> {
+        let mut listing = types::parse_listing(&self.get_body(path, LISTING_BYTES_MAX).await?)?;
         let untagged = listing.containers.iter_mut();
         let untagged = untagged.filter(|container| container.has_image_id());
         for container in untagged.filter(|container| !container.is_stopped()) {
@@ -508,7 +526,7 @@ pub enum Filter<'a> {
     Reference(&'a str),
 }
 
-fn query(filters: &[Filter<'_>]) -> String {
+fn filters_query_string(filters: &[Filter<'_>]) -> String {
     let mut lists = json!({});
     for filter in filters {
         let (key, value) = match *filter {

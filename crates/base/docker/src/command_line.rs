@@ -27,13 +27,13 @@ use tokio::{
 use crate::error::EngineError;
 
 /// Value of the `Host` header, which the Docker daemon ignores.
-pub(crate) const AUTHORITY: &str = "docker";
+pub(crate) const HOST_HEADER_VALUE: &str = "docker";
 /// Timeout for a pooled connection to respond to a ping, and for `docker` to report why it failed.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECTION_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the response to a ping.
-const PING_BYTES_MAX: usize = 64 << 10;
+const PING_RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of pooled connections: one for each service that is replaced concurrently.
-const IDLE_MAX: usize = 16;
+const IDLE_CONNECTIONS_MAX: usize = 16;
 
 /// The `docker` command, and its pool of idle connections.
 #[derive(Debug)]
@@ -78,15 +78,15 @@ impl CliConnectionPool {
     ) -> Result<((Parts, Body), PooledConnection), EngineError> {
         if let Some(mut kept) = self.take_idle(request.method()).await {
             match kept.http.send(request.clone()).await {
-                Ok(answer) => return Ok((answer, self.lease(kept))),
+                Ok(answer) => return Ok((answer, self.wrap_as_pooled(kept))),
                 Err(_) if request.method().is_safe() => {}
-                Err(error) => return Err(self.failure(kept, error).await),
+                Err(error) => return Err(self.connection_error(kept, error).await),
             }
         }
         let mut new = self.dial().await?;
         match new.http.send(request).await {
-            Ok(answer) => Ok((answer, self.lease(new))),
-            Err(error) => Err(self.failure(new, error).await),
+            Ok(answer) => Ok((answer, self.wrap_as_pooled(new))),
+            Err(error) => Err(self.connection_error(new, error).await),
         }
     }
 
@@ -99,18 +99,18 @@ impl CliConnectionPool {
             connection.http.is_open().await
                 && (method.is_safe() || connection.ping().await.is_some())
         };
-        let is_usable = timeout(CHECK_TIMEOUT, check).await == Ok(true);
+        let is_usable = timeout(CONNECTION_CHECK_TIMEOUT, check).await == Ok(true);
         is_usable.then_some(connection)
     }
 
-    fn lease(self: &Arc<Self>, connection: Connection) -> PooledConnection {
+    fn wrap_as_pooled(self: &Arc<Self>, connection: Connection) -> PooledConnection {
         PooledConnection {
             connection: Box::new(connection),
             owner: self.clone(),
         }
     }
 
-    async fn failure(&self, connection: Connection, error: hyper::Error) -> EngineError {
+    async fn connection_error(&self, connection: Connection, error: hyper::Error) -> EngineError {
         let reason = self.exit_reason(connection.process).await;
         reason.map_or_else(|| error.into(), EngineError::CommandLine)
     }
@@ -132,11 +132,17 @@ impl CliConnectionPool {
 
     /// Returns the error message of the `dial-stdio` process if it has failed.
     async fn exit_reason(&self, process: Child) -> Option<String> {
-        let ended = timeout(CHECK_TIMEOUT, process.wait_with_output()).await;
+        let ended = timeout(CONNECTION_CHECK_TIMEOUT, process.wait_with_output()).await;
         let reason = failure_message("docker", &ended.ok()?.ok()?)?;
         // The errors of `dial-stdio` mention a "raw stream". Run an ordinary command to get the
         // message that users know, with its remedy.
-        match output_with_timeout(&mut self.command(&["ps", "--quiet"]), &[], CHECK_TIMEOUT).await {
+        match output_with_timeout(
+            &mut self.command(&["ps", "--quiet"]),
+            &[],
+            CONNECTION_CHECK_TIMEOUT,
+        )
+        .await
+        {
             Ok(Ok(output)) => failure_message("docker", &output).or(Some(reason)),
             _ => Some(reason),
         }
@@ -151,10 +157,10 @@ impl CliConnectionPool {
 
 impl Connection {
     async fn ping(&mut self) -> Option<()> {
-        let ping = Request::get("/_ping").header(HOST, AUTHORITY);
+        let ping = Request::get("/_ping").header(HOST, HOST_HEADER_VALUE);
         let ping = ping.body(Full::default()).ok()?;
         let (_, body) = self.http.send(ping).await.ok()?;
-        body.read_to_end(PING_BYTES_MAX, None).await.ok()?;
+        body.read_to_end(PING_RESPONSE_BYTES_MAX, None).await.ok()?;
         self.http.is_open().await.then_some(())
     }
 }
@@ -163,7 +169,7 @@ impl PooledConnection {
     /// Returns the connection to the pool. The whole response must have been read.
     pub(crate) fn release(self) {
         let mut idle = lock(&self.owner.idle);
-        if idle.len() < IDLE_MAX {
+        if idle.len() < IDLE_CONNECTIONS_MAX {
             idle.push(*self.connection);
         }
     }

@@ -18,7 +18,7 @@ pub enum EngineError {
     /// The socket or its directory was deleted, and only exists as a stale bind mount. Retrying
     /// does not help.
     #[error("the mounted socket is stale: Docker deleted it when it stopped")]
-    OldMount,
+    StaleMount,
     /// TLS failed: certificates or keys do not match.
     #[error("cannot encrypt the connection: {0}")]
     Tls(String),

@@ -26,6 +26,6 @@ pub use self::{
     client::{DockerClient, EventStream, Filter, ping_engine},
     endpoint::{Encryption, EngineEndpoint, InvalidEndpoint},
     error::{EngineError, with_timeout},
-    signal::{KILL, is_stop_signal},
+    signal::{SIGKILL, is_stop_signal},
     types::*,
 };

@@ -16,11 +16,11 @@ use crate::{endpoint::EngineEndpoint, error::EngineError, stale_mount::own_conta
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 const CHECK_DAEMON_REMEDY: &str = "check that Docker is running and DOCKER_URL is correct";
 /// Permission of a file's group to read and write.
-const GROUP_ACCESS: u32 = 0o060;
+const GROUP_READ_WRITE_BITS: u32 = 0o060;
 
 impl EngineError {
     /// Converts the error to a problem with a remedy, for the daemon at `endpoint`.
-    pub fn problem(&self, endpoint: &EngineEndpoint) -> Problem {
+    pub fn to_problem(&self, endpoint: &EngineEndpoint) -> Problem {
         let summary = format!("Docker is unreachable at {endpoint}");
         let problem = Problem::failed("docker", summary).because(self);
         let remedy = match (self, endpoint) {
@@ -35,7 +35,7 @@ impl EngineError {
                     ),
                 };
             }
-            (Self::OldMount, _) => {
+            (Self::StaleMount, _) => {
                 let remedy = "to prevent this, mount the socket's directory instead (-v /run:/host/run:ro,rslave -e \
                               DOCKER_URL=unix:///host/run/docker.sock); once Docker is running, restart the agent's container";
                 let command = own_container_id().map(|id| format!("docker restart {id}"));
@@ -136,7 +136,8 @@ fn no_listener_remedy(endpoint: &EngineEndpoint) -> String {
 fn with_permission_remedy(problem: Problem, socket: &Path) -> Problem {
     let uid = rustix::process::geteuid().as_raw();
     let metadata = fs::metadata(socket).ok();
-    let metadata = metadata.filter(|socket| socket.mode() & GROUP_ACCESS == GROUP_ACCESS);
+    let metadata =
+        metadata.filter(|socket| socket.mode() & GROUP_READ_WRITE_BITS == GROUP_READ_WRITE_BITS);
     let Some(gid) = metadata.map(|socket| socket.gid()) else {
         return problem.fix("no group may use the socket: run the agent as its owner, or as root");
     };
@@ -251,7 +252,7 @@ mod tests {
             );
         }
         let refused = EngineError::Connect(ErrorKind::ConnectionRefused.into());
-        let problem = refused.problem(&EngineEndpoint::Unix("/dev/null".into()));
+        let problem = refused.to_problem(&EngineEndpoint::Unix("/dev/null".into()));
         assert_eq!(problem.cause, "/dev/null is not a socket");
     }
 }

@@ -10,9 +10,9 @@ use serde_json::Value;
 use crate::{command_line::PooledConnection, error::EngineError};
 
 /// Maximum length of a Docker daemon's name and version, in characters.
-const SOFTWARE_CHARS_MAX: usize = 64;
+const SERVER_HEADER_CHARS_MAX: usize = 64;
 /// Maximum size of an error's body that is read.
-const MESSAGE_BYTES_MAX: usize = 64 << 10;
+const ERROR_BODY_BYTES_MAX: usize = 64 << 10;
 
 /// A response whose body is still unread. Dropping it closes the connection.
 #[derive(Debug)]
@@ -27,17 +27,17 @@ pub(crate) struct Response {
 
 impl Response {
     /// API version that the Docker daemon reports, if it is valid.
-    pub(crate) fn version(&self) -> Option<String> {
+    pub(crate) fn api_version(&self) -> Option<String> {
         let named = self.head.headers.get("api-version")?;
         let named = named.to_str().ok()?.trim();
         is_version(named).then(|| named.to_owned())
     }
 
     /// Name and version of the daemon, such as `Docker 20.10.24`, if it reports them.
-    pub(crate) fn software(&self) -> Option<String> {
+    pub(crate) fn daemon_name_and_version(&self) -> Option<String> {
         let named = self.head.headers.get(SERVER)?.to_str().ok()?;
         let named = named.split_whitespace().next()?;
-        let named: String = named.chars().take(SOFTWARE_CHARS_MAX).collect();
+        let named: String = named.chars().take(SERVER_HEADER_CHARS_MAX).collect();
         Some(named.replacen('/', " ", 1))
     }
 
@@ -47,7 +47,12 @@ impl Response {
         if status.is_success() {
             return Ok(self);
         }
-        let message = error_message(&self.read_body(MESSAGE_BYTES_MAX).await.unwrap_or_default());
+        let message = error_message(
+            &self
+                .read_body(ERROR_BODY_BYTES_MAX)
+                .await
+                .unwrap_or_default(),
+        );
         let path = path.split('?').next().unwrap_or(path).to_owned();
         Err(match status {
             StatusCode::NOT_FOUND => EngineError::NotFound { path, message },

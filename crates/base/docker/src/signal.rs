@@ -1,27 +1,27 @@
 //! Signals in container events and inspections. They use Linux's numbers, since the daemon runs on
 //! Linux. Pure.
 
-const INT: u8 = 2;
-const QUIT: u8 = 3;
-const ABRT: u8 = 6;
+const SIGINT: u8 = 2;
+const SIGQUIT: u8 = 3;
+const SIGABRT: u8 = 6;
 /// SIGKILL.
-pub const KILL: u8 = 9;
-const TERM: u8 = 15;
+pub const SIGKILL: u8 = 9;
+const SIGTERM: u8 = 15;
 /// The first real-time signal that libc leaves to applications.
-const RTMIN: u8 = 34;
-const RTMAX: u8 = 64;
+const SIGRTMIN: u8 = 34;
+const SIGRTMAX: u8 = 64;
 
 const SIGNAL_NUMBERS: &[(&str, u8)] = &[
     ("HUP", 1),
-    ("INT", INT),
-    ("QUIT", QUIT),
-    ("ABRT", ABRT),
-    ("KILL", KILL),
+    ("INT", SIGINT),
+    ("QUIT", SIGQUIT),
+    ("ABRT", SIGABRT),
+    ("KILL", SIGKILL),
     ("USR1", 10),
     ("USR2", 12),
     ("PIPE", 13),
     ("ALRM", 14),
-    ("TERM", TERM),
+    ("TERM", SIGTERM),
     ("CHLD", 17),
     ("CONT", 18),
     ("STOP", 19),
@@ -29,11 +29,11 @@ const SIGNAL_NUMBERS: &[(&str, u8)] = &[
     ("PWR", 30),
 ];
 
-/// Parses a signal as Docker, Podman and images write it: `15`, `SIGTERM`, `TERM`, `SIGRTMIN+3`.
+/// Parses a signal as Docker, Podman and images write it: `15`, `TERM`, `SIGTERM`, `SIGRTMIN+3`.
 pub(crate) fn parse_signal(text: &str) -> Option<u8> {
     let text = text.trim().to_ascii_uppercase();
     if let Ok(number) = text.parse::<u8>() {
-        return (1..=RTMAX).contains(&number).then_some(number);
+        return (1..=SIGRTMAX).contains(&number).then_some(number);
     }
     let name = text.strip_prefix("SIG").unwrap_or(&text);
     if let Some((_, number)) = SIGNAL_NUMBERS.iter().find(|(signal, _)| *signal == name) {
@@ -44,17 +44,19 @@ pub(crate) fn parse_signal(text: &str) -> Option<u8> {
         text => text.get(1..)?.parse::<u8>().ok(),
     };
     let real_time = match (name.strip_prefix("RTMIN"), name.strip_prefix("RTMAX")) {
-        (Some(plus), _) => RTMIN.checked_add(number(plus, 0)?)?,
-        (_, Some(minus)) => RTMAX.checked_sub(number(minus, 0)?)?,
+        (Some(plus), _) => SIGRTMIN.checked_add(number(plus, 0)?)?,
+        (_, Some(minus)) => SIGRTMAX.checked_sub(number(minus, 0)?)?,
         _ => return None,
     };
-    (RTMIN..=RTMAX).contains(&real_time).then_some(real_time)
+    (SIGRTMIN..=SIGRTMAX)
+        .contains(&real_time)
+        .then_some(real_time)
 }
 
 /// Whether a signal is meant to stop any process. Other signals, such as `WINCH` or `RTMIN+3`, only
 /// stop a container that has them as its stop signal.
 pub fn is_stop_signal(signal: u8) -> bool {
-    matches!(signal, INT | QUIT | ABRT | KILL | TERM)
+    matches!(signal, SIGINT | SIGQUIT | SIGABRT | SIGKILL | SIGTERM)
 }
 
 #[cfg(test)]

@@ -6,12 +6,12 @@
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 /// Mounts of this process, proc_pid_mountinfo(5).
-const MOUNTS: &str = "/proc/self/mountinfo";
+const MOUNTINFO_PATH: &str = "/proc/self/mountinfo";
 /// Files that Docker and Podman mount into each container, from a directory named after the
 /// container's ID.
 const ENGINE_MOUNTED_FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 /// Length of a container's ID, and of its displayed prefix, in hex digits.
-const ID_DIGITS: usize = 64;
+const CONTAINER_ID_DIGITS: usize = 64;
 const SHORT_ID_DIGITS: usize = 12;
 
 /// Whether a socket that refuses connections is a bind mount of a deleted file, or is inside a bind
@@ -23,7 +23,7 @@ pub(crate) fn is_stale_mount(socket: &Path) -> bool {
 
 /// The short ID of the container in which this process runs.
 pub(crate) fn own_container_id() -> Option<String> {
-    container_id_from_mounts(&fs::read_to_string(MOUNTS).ok()?).map(str::to_owned)
+    container_id_from_mounts(&fs::read_to_string(MOUNTINFO_PATH).ok()?).map(str::to_owned)
 }
 
 /// The short ID of the container that has these mounts.
@@ -35,7 +35,7 @@ fn container_id_from_mounts(mounts: &str) -> Option<&str> {
             return None;
         }
         let is_id = |part: &&str| {
-            part.len() == ID_DIGITS && part.bytes().all(|byte| byte.is_ascii_hexdigit())
+            part.len() == CONTAINER_ID_DIGITS && part.bytes().all(|byte| byte.is_ascii_hexdigit())
         };
         root.split('/').find(is_id)?.get(..SHORT_ID_DIGITS)
     })

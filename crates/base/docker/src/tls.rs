@@ -18,13 +18,13 @@ use net::{
 use sys::files::user_file;
 
 /// Maximum size of a file, in bytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const PEM_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Starts TLS on a connection. The Docker daemon's certificate must be valid for `host`.
 ///
 /// # Errors
 /// Returns the problem with the files, or with the daemon's certificate.
-pub(crate) async fn encrypt(
+pub(crate) async fn connect_tls(
     stream: TcpStream,
     host: &str,
     certificates: Option<&Path>,
@@ -32,7 +32,7 @@ pub(crate) async fn encrypt(
     let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
     let directory = certificates.map(Path::to_owned);
     // Reading files may block.
-    let config = sys::task::spawn_blocking(move || config(directory.as_deref()))
+    let config = sys::task::spawn_blocking(move || load_client_config(directory.as_deref()))
         .await
         .map_err(|error| error.to_string())??;
     TlsConnector::from(Arc::new(config))
@@ -41,35 +41,39 @@ pub(crate) async fn encrypt(
         .map_err(|error| error.to_string())
 }
 
-fn config(directory: Option<&Path>) -> Result<ClientConfig, String> {
+fn load_client_config(directory: Option<&Path>) -> Result<ClientConfig, String> {
     let trust = |certificates| trusted_certs::client_config(certificates, NameCheck::Alternative);
     let Some(directory) = directory else {
         let system = trusted_certs::load_system_roots().map_err(|error| error.to_string())?;
         return Ok(trust(system)?.with_no_client_auth());
     };
     let ca = directory.join("ca.pem");
-    let authorities = read(&ca, pem::ca_bundle)?.ok_or_else(|| missing(&ca))?;
+    let authorities =
+        read_pem_file(&ca, pem::parse_ca_bundle)?.ok_or_else(|| missing_file_error(&ca))?;
     let builder = trust(authorities).map_err(|error| format!("{}: {error}", ca.display()))?;
     let (cert, key) = (directory.join("cert.pem"), directory.join("key.pem"));
     match (
-        read(&cert, pem::certificates)?,
-        read(&key, pem::private_key)?,
+        read_pem_file(&cert, pem::parse_certificates)?,
+        read_pem_file(&key, pem::parse_private_key)?,
     ) {
         (None, None) => Ok(builder.with_no_client_auth()),
-        (None, Some(_)) => Err(missing(&cert)),
-        (Some(_), None) => Err(missing(&key)),
-        (Some(chain), Some(private)) => client_cert::authenticate(builder, chain, private)
+        (None, Some(_)) => Err(missing_file_error(&cert)),
+        (Some(_), None) => Err(missing_file_error(&key)),
+        (Some(chain), Some(private)) => client_cert::with_client_cert(builder, chain, private)
             .map_err(|error| format!("{} with {}: {error}", cert.display(), key.display())),
     }
 }
 
-fn missing(path: &Path) -> String {
+fn missing_file_error(path: &Path) -> String {
     format!("{}: there is no such file", path.display())
 }
 
 /// Reads and parses a PEM file; `None` if it does not exist.
-fn read<T>(path: &Path, parse: impl Fn(&[u8]) -> Result<T, PemError>) -> Result<Option<T>, String> {
-    let parsed = match user_file::read_pem(path, FILE_BYTES_MAX) {
+fn read_pem_file<T>(
+    path: &Path,
+    parse: impl Fn(&[u8]) -> Result<T, PemError>,
+) -> Result<Option<T>, String> {
+    let parsed = match user_file::read_pem(path, PEM_FILE_BYTES_MAX) {
         Ok(text) => parse(text.as_bytes()).map_err(|error| error.to_string()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => Err(error.to_string()),
@@ -106,7 +110,7 @@ mod tests {
             }
         });
         let stream = TcpStream::connect(address).await.unwrap();
-        let mut stream = encrypt(stream, "127.0.0.1", Some(directory)).await?;
+        let mut stream = connect_tls(stream, "127.0.0.1", Some(directory)).await?;
         let mut greeting = String::new();
         stream.read_to_string(&mut greeting).await.unwrap();
         server.await.unwrap();

@@ -25,7 +25,7 @@ use crate::{
 
 /// Idle time after which the kernel sends keepalive probes on a TCP connection to the Docker
 /// daemon.
-const KEEPALIVE: Duration = Duration::from_secs(30);
+const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
 pub(crate) enum Transport {
@@ -55,7 +55,7 @@ impl Transport {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Response, EngineError>> {
         let exchange = async move {
-            let request = self.request(method, path, content)?;
+            let request = self.build_request(method, path, content)?;
             let ((head, body), lease) = match self {
                 Self::Socket { endpoint, resolver } => {
                     let mut connection = connect(endpoint, resolver).await?;
@@ -82,7 +82,7 @@ impl Transport {
     }
 
     /// Whether the Docker daemon is known to be at an address of this host.
-    pub(crate) async fn has_own_address(&self) -> Result<bool, EngineError> {
+    pub(crate) async fn is_daemon_local(&self) -> Result<bool, EngineError> {
         let Self::Socket { endpoint, resolver } = self else {
             return Ok(false);
         };
@@ -91,11 +91,11 @@ impl Transport {
         };
         let is_own =
             |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || source_towards(ip) == Some(ip);
-        let addresses = resolver.endpoints(host, *port).await?;
+        let addresses = resolver.lookup_socket_addresses(host, *port).await?;
         Ok(addresses.iter().all(|address| is_own(address.ip())))
     }
 
-    fn request(
+    fn build_request(
         &self,
         method: Method,
         path: &str,
@@ -103,7 +103,7 @@ impl Transport {
     ) -> Result<Request<Full<Bytes>>, EngineError> {
         let authority = match self {
             Self::Socket { endpoint, .. } => endpoint.authority(),
-            Self::CommandLine(_) => command_line::AUTHORITY.to_owned(),
+            Self::CommandLine(_) => command_line::HOST_HEADER_VALUE.to_owned(),
         };
         let head = Request::builder()
             .method(&method)
@@ -134,7 +134,7 @@ async fn connect(
     Ok(match endpoint {
         EngineEndpoint::Unix(socket) => match UnixStream::connect(socket).await {
             Ok(stream) => HttpConnection::open(stream).await?,
-            Err(_) if is_stale_mount(socket) => return Err(EngineError::OldMount),
+            Err(_) if is_stale_mount(socket) => return Err(EngineError::StaleMount),
             Err(error) => return Err(EngineError::Connect(error)),
         },
         EngineEndpoint::Tcp {
@@ -146,7 +146,7 @@ async fn connect(
             match encryption {
                 Encryption::None => HttpConnection::open(stream).await?,
                 Encryption::Tls { certificates } => {
-                    let encrypted = tls::encrypt(stream, host, certificates.as_deref()).await;
+                    let encrypted = tls::connect_tls(stream, host, certificates.as_deref()).await;
                     HttpConnection::open(encrypted.map_err(EngineError::Tls)?).await?
                 }
             }
@@ -161,7 +161,7 @@ async fn connect_tcp(resolver: &Resolver, host: &str, port: u16) -> Result<TcpSt
             Ok(stream) => {
                 // Without keepalive, a daemon on a vanished host would look like one that has no
                 // events.
-                let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE);
+                let keepalive = socket2::TcpKeepalive::new().with_time(TCP_KEEPALIVE_IDLE);
                 let socket = socket2::SockRef::from(&stream);
                 socket
                     .set_tcp_keepalive(&keepalive)

@@ -23,18 +23,20 @@ mod state;
 mod tests;
 mod volume;
 
-pub(crate) use self::{container::IdOnly, event::parse_event, log::log_text, volume::Volumes};
+pub(crate) use self::{
+    container::IdOnly, event::parse_event, log::demultiplex_log, volume::Volumes,
+};
 pub use self::{
     container::{
-        Container, Listing, PublishedPort, SERVICE_PORT, UndecodableContainer, parse_listing,
-        short_id,
+        Container, ContainerListing, PublishedPort, SERVICE_PORT_LABEL_PREFIX,
+        UndecodableContainer, parse_listing, short_id,
     },
     description::ContainerInspect,
     event::{EngineEvent, EventAction, PLACEMENT_VOLUME_PREFIX},
     exec::Exec,
     host_address::{HostAddress, without_brackets},
     image::Image,
-    info::{EngineKind, Info},
+    info::{DaemonInfo, EngineKind},
     inspection::{ContainerDetails, EngineHealth, PortBinding},
     last_run::{LastRun, RunTracker},
     mount::{ContainerMount, is_anonymous_volume, is_for_logs_or_sockets, is_scratch_path},

@@ -12,7 +12,7 @@ pub(crate) struct Span {
 }
 
 /// The nodes between two control keywords.
-pub(crate) type List = Vec<Node>;
+pub(crate) type NodeList = Vec<Node>;
 
 #[derive(Debug)]
 pub(crate) enum Node {
@@ -31,7 +31,7 @@ pub(crate) enum Node {
 #[derive(Debug)]
 pub(crate) struct Condition {
     pub(crate) branches: Vec<Branch>,
-    pub(crate) otherwise: List,
+    pub(crate) otherwise: NodeList,
 }
 
 #[derive(Debug)]
@@ -39,14 +39,14 @@ pub(crate) struct Branch {
     /// True for `with`, which sets the dot of the body to the pipeline's value.
     pub(crate) sets_dot: bool,
     pub(crate) pipeline: Pipeline,
-    pub(crate) body: List,
+    pub(crate) body: NodeList,
 }
 
 #[derive(Debug)]
 pub(crate) struct Range {
     pub(crate) pipeline: Pipeline,
-    pub(crate) body: List,
-    pub(crate) otherwise: List,
+    pub(crate) body: NodeList,
+    pub(crate) otherwise: NodeList,
 }
 
 /// A template invocation: `template`, or the call that `block` implies.

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use crate::OUTPUT_BYTES_MAX;
-use crate::compare::{equal, equals_any, order};
+use crate::compare::{compare_values, equal, equals_any};
 use crate::output::Output;
 use crate::value::Value;
 use crate::{escape, printf};
@@ -46,16 +46,18 @@ pub(crate) fn call(name: &str, arguments: &[Value]) -> Result<Value, BuiltinErro
         "call" => return Err(format!("non-function of type {}", first.type_name()).into()),
         "eq" => equals_any(arguments)?.into(),
         "ne" => (!equal(first, second)?).into(),
-        "lt" => (order(first, second)? == Some(Ordering::Less)).into(),
-        "le" => order(first, second)?.is_some_and(Ordering::is_le).into(),
+        "lt" => (compare_values(first, second)? == Some(Ordering::Less)).into(),
+        "le" => compare_values(first, second)?
+            .is_some_and(Ordering::is_le)
+            .into(),
         // As in Go, `gt` and `ge` are the negations of `le` and `lt`, even for NaN.
-        "gt" => (!order(first, second)?.is_some_and(Ordering::is_le)).into(),
-        "ge" => (order(first, second)? != Some(Ordering::Less)).into(),
-        "html" => escape_arguments(arguments, escape::html)?,
-        "js" => escape_arguments(arguments, escape::js)?,
-        "urlquery" => escape_arguments(arguments, escape::url_query)?,
-        "index" => index(first, others)?,
-        "len" => length(first)?,
+        "gt" => (!compare_values(first, second)?.is_some_and(Ordering::is_le)).into(),
+        "ge" => (compare_values(first, second)? != Some(Ordering::Less)).into(),
+        "html" => escape_arguments(arguments, escape::escape_html)?,
+        "js" => escape_arguments(arguments, escape::escape_js)?,
+        "urlquery" => escape_arguments(arguments, escape::escape_url_query)?,
+        "index" => builtin_index(first, others)?,
+        "len" => builtin_len(first)?,
         "not" => (!first.is_true()).into(),
         "print" => capture_output(|output| printf::print(arguments, output))?,
         "println" => capture_output(|output| printf::println(arguments, output))?,
@@ -63,7 +65,7 @@ pub(crate) fn call(name: &str, arguments: &[Value]) -> Result<Value, BuiltinErro
             let format = first.as_str().unwrap_or_default();
             capture_output(|output| printf::printf(format, others, output))?
         }
-        "slice" => slice(first, others)?,
+        "slice" => builtin_slice(first, others)?,
         _ => return Err(format!("{name:?} is not a defined function").into()),
     })
 }
@@ -87,7 +89,7 @@ fn escape_arguments(
         return capture_output(|output| escape(text, output));
     }
     let operands = Vec::from_iter(arguments.iter().map(|value| match value {
-        Value::Nil => NO_VALUE.into(),
+        Value::Nil => NO_VALUE_TEXT.into(),
         value => value.clone(),
     }));
     let plain = capture_output(|output| printf::print(&operands, output))?;
@@ -95,9 +97,9 @@ fn escape_arguments(
 }
 
 /// Output of an action without a value.
-pub(crate) const NO_VALUE: &str = "<no value>";
+pub(crate) const NO_VALUE_TEXT: &str = "<no value>";
 
-fn length(value: &Value) -> Result<Value, String> {
+fn builtin_len(value: &Value) -> Result<Value, String> {
     let length = match value {
         Value::String(text) => text.len(),
         Value::List(items) => items.len(),
@@ -108,16 +110,16 @@ fn length(value: &Value) -> Result<Value, String> {
     Ok(Value::Int(length as i64))
 }
 
-fn index(value: &Value, indexes: &[Value]) -> Result<Value, String> {
+fn builtin_index(value: &Value, indexes: &[Value]) -> Result<Value, String> {
     let mut value = value.clone();
     if matches!(value, Value::Nil) {
         return Err("index of untyped nil".to_owned());
     }
     for index in indexes {
         value = match &value {
-            Value::List(items) => items[position(index, items.len(), false)?].clone(),
+            Value::List(items) => items[checked_position(index, items.len(), false)?].clone(),
             Value::String(text) => {
-                Value::Int(text.as_bytes()[position(index, text.len(), false)?].into())
+                Value::Int(text.as_bytes()[checked_position(index, text.len(), false)?].into())
             }
             Value::Map(map) => {
                 let key = index.as_str().ok_or_else(|| {
@@ -134,7 +136,7 @@ fn index(value: &Value, indexes: &[Value]) -> Result<Value, String> {
 
 /// Converts `index` to a position in a sequence of `length`. The end is accepted if `end_allowed`
 /// is set.
-fn position(index: &Value, length: usize, end_allowed: bool) -> Result<usize, String> {
+fn checked_position(index: &Value, length: usize, end_allowed: bool) -> Result<usize, String> {
     let number = match index {
         Value::Nil => return Err("cannot index slice/array with nil".to_owned()),
         other => other
@@ -147,7 +149,7 @@ fn position(index: &Value, length: usize, end_allowed: bool) -> Result<usize, St
     }
 }
 
-fn slice(value: &Value, indexes: &[Value]) -> Result<Value, String> {
+fn builtin_slice(value: &Value, indexes: &[Value]) -> Result<Value, String> {
     if indexes.len() > 3 {
         return Err(format!("too many slice indexes: {}", indexes.len()));
     }
@@ -162,7 +164,7 @@ fn slice(value: &Value, indexes: &[Value]) -> Result<Value, String> {
     };
     let mut bounds = [0, length, length];
     for (bound, index) in bounds.iter_mut().zip(indexes) {
-        *bound = position(index, length, true)?;
+        *bound = checked_position(index, length, true)?;
     }
     let [start, end, capacity] = bounds;
     if start > end || end > capacity {

@@ -43,12 +43,12 @@ pub(crate) fn equal(left: &Value, right: &Value) -> Result<bool, String> {
         (Value::List(_), Value::List(_)) | (Value::Map(_), Value::Map(_)) => {
             Err(format!("non-comparable type {}", left.type_name()))
         }
-        _ => Err(incompatible(left, right)),
+        _ => Err(incompatible_types_error(left, right)),
     }
 }
 
 /// Returns the order of two arguments; `None` only for NaN.
-pub(crate) fn order(left: &Value, right: &Value) -> Result<Option<Ordering>, String> {
+pub(crate) fn compare_values(left: &Value, right: &Value) -> Result<Option<Ordering>, String> {
     if let (Some(left), Some(right)) = (left.as_int(), right.as_int()) {
         return Ok(Some(left.cmp(&right)));
     }
@@ -58,13 +58,13 @@ pub(crate) fn order(left: &Value, right: &Value) -> Result<Option<Ordering>, Str
         (Value::Bool(_), Value::Bool(_)) => Err("invalid type for comparison: bool".to_owned()),
         (Value::Int(_) | Value::Int64(_) | Value::Float(_) | Value::String(_), _)
         | (_, Value::Int(_) | Value::Int64(_) | Value::Float(_) | Value::String(_)) => {
-            Err(incompatible(left, right))
+            Err(incompatible_types_error(left, right))
         }
         _ => Err(format!("invalid type for comparison: {}", left.type_name())),
     }
 }
 
-fn incompatible(left: &Value, right: &Value) -> String {
+fn incompatible_types_error(left: &Value, right: &Value) -> String {
     format!(
         "incompatible types for comparison: {} and {}",
         left.type_name(),
@@ -90,12 +90,15 @@ mod tests {
     #[test]
     fn only_numbers_and_strings_have_an_order() {
         assert_eq!(
-            order(&"10000".into(), &"9000".into()),
+            compare_values(&"10000".into(), &"9000".into()),
             Ok(Some(Ordering::Less))
         );
-        assert_eq!(order(&Value::Float(f64::NAN), &Value::Float(1.0)), Ok(None));
-        assert!(order(&true.into(), &false.into()).is_err());
-        assert!(order(&Value::Nil, &Value::Nil).is_err());
-        assert!(order(&Value::Int(1), &Value::Float(1.0)).is_err());
+        assert_eq!(
+            compare_values(&Value::Float(f64::NAN), &Value::Float(1.0)),
+            Ok(None)
+        );
+        assert!(compare_values(&true.into(), &false.into()).is_err());
+        assert!(compare_values(&Value::Nil, &Value::Nil).is_err());
+        assert!(compare_values(&Value::Int(1), &Value::Float(1.0)).is_err());
     }
 }

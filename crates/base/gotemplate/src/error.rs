@@ -45,21 +45,21 @@ pub enum ExecError {
         /// Position of the expression being evaluated.
         location: String,
         /// The exceeded limit.
-        limit: Limit,
+        limit: ExecLimit,
     },
 }
 
 /// Limit on the execution of a template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Limit {
+pub enum ExecLimit {
     /// [`OUTPUT_BYTES_MAX`](crate::OUTPUT_BYTES_MAX), for the whole output or for one intermediate
     /// string.
     #[error("output exceeds {} bytes", crate::OUTPUT_BYTES_MAX)]
     Output,
-    /// [`STEPS_MAX`](crate::STEPS_MAX).
-    #[error("execution exceeds {} steps", crate::STEPS_MAX)]
+    /// [`EXEC_STEPS_MAX`](crate::EXEC_STEPS_MAX).
+    #[error("execution exceeds {} steps", crate::EXEC_STEPS_MAX)]
     Steps,
-    /// [`DEPTH_MAX`](crate::DEPTH_MAX).
-    #[error("nesting exceeds {} levels", crate::DEPTH_MAX)]
+    /// [`NESTING_DEPTH_MAX`](crate::NESTING_DEPTH_MAX).
+    #[error("nesting exceeds {} levels", crate::NESTING_DEPTH_MAX)]
     Depth,
 }

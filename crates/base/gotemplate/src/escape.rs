@@ -6,7 +6,7 @@ use std::fmt::Write;
 
 use crate::output::Output;
 
-pub(crate) fn html(text: &str, output: &mut Output) {
+pub(crate) fn escape_html(text: &str, output: &mut Output) {
     for c in text.chars() {
         match c {
             '\0' => output.push('\u{fffd}'),
@@ -20,25 +20,25 @@ pub(crate) fn html(text: &str, output: &mut Output) {
     }
 }
 
-pub(crate) fn js(text: &str, output: &mut Output) {
+pub(crate) fn escape_js(text: &str, output: &mut Output) {
     for c in text.chars() {
         match c {
             '\\' | '\'' | '"' => {
                 output.push('\\');
                 output.push(c);
             }
-            '<' | '>' | '&' | '=' | '\0'..='\x1f' => code_point(c, output),
+            '<' | '>' | '&' | '=' | '\0'..='\x1f' => write_unicode_escape(c, output),
             c if c.is_ascii() || is_printable(c) => output.push(c),
-            c => code_point(c, output),
+            c => write_unicode_escape(c, output),
         }
     }
 }
 
-fn code_point(c: char, output: &mut Output) {
+fn write_unicode_escape(c: char, output: &mut Output) {
     output.push_str(&format!("\\u{:04X}", u32::from(c)));
 }
 
-pub(crate) fn url_query(text: &str, output: &mut Output) {
+pub(crate) fn escape_url_query(text: &str, output: &mut Output) {
     for byte in text.bytes() {
         match byte {
             b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' | b'-' | b'_' | b'.' | b'~' => {
@@ -116,14 +116,14 @@ mod tests {
     #[test]
     fn escapes_depend_on_the_context() {
         assert_eq!(
-            escaped(html, "<a b='\"&\0é>"),
+            escaped(escape_html, "<a b='\"&\0é>"),
             "&lt;a b=&#39;&#34;&amp;\u{fffd}é&gt;"
         );
         assert_eq!(
-            escaped(js, "<'\"\\=\n\u{7f}é\u{2028}"),
+            escaped(escape_js, "<'\"\\=\n\u{7f}é\u{2028}"),
             "\\u003C\\'\\\"\\\\\\u003D\\u000A\u{7f}é\\u2028"
         );
-        assert_eq!(escaped(url_query, "a b&c/ü~"), "a+b%26c%2F%C3%BC~");
+        assert_eq!(escaped(escape_url_query, "a b&c/ü~"), "a+b%26c%2F%C3%BC~");
     }
 
     #[test]

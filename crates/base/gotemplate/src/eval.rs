@@ -4,7 +4,7 @@
 use crate::OUTPUT_BYTES_MAX;
 use crate::ast::{Command, Expression, Operand, Pipeline, Span};
 use crate::builtins::{self, BuiltinError};
-use crate::error::Limit;
+use crate::error::ExecLimit;
 use crate::exec::{ExecResult, Executor};
 use crate::function::Parameter;
 use crate::literal::Number;
@@ -36,27 +36,31 @@ impl CallArguments<'_, '_> {
 
 impl<'t> Executor<'t, '_> {
     /// Evaluates a pipeline. Its variables stay in scope.
-    pub(crate) fn pipeline(&mut self, dot: &Value, pipeline: &'t Pipeline) -> ExecResult<Value> {
+    pub(crate) fn eval_pipeline(
+        &mut self,
+        dot: &Value,
+        pipeline: &'t Pipeline,
+    ) -> ExecResult<Value> {
         let mut last = None;
         for command in &pipeline.commands {
-            last = Some(self.command(dot, command, last.as_ref())?);
+            last = Some(self.eval_command(dot, command, last.as_ref())?);
         }
         let value = last.unwrap_or_default();
         self.bind_variables(pipeline, &value)?;
         Ok(value)
     }
 
-    fn command(
+    fn eval_command(
         &mut self,
         dot: &Value,
         command: &'t Command,
         last: Option<&Value>,
     ) -> ExecResult<Value> {
-        self.step(command.span, 0)?;
+        self.count_step(command.span, 0)?;
         let Some((first, operands)) = command.operands.split_first() else {
             return Ok(Value::Nil);
         };
-        self.operand(
+        self.eval_operand(
             dot,
             first,
             CallArguments {
@@ -68,7 +72,7 @@ impl<'t> Executor<'t, '_> {
     }
 
     /// Evaluates `operand`, and calls it with `given` if it is callable.
-    fn operand(
+    fn eval_operand(
         &mut self,
         dot: &Value,
         operand: &'t Operand,
@@ -82,37 +86,39 @@ impl<'t> Executor<'t, '_> {
         if !callable && given.count() > 0 {
             let message = format!(
                 "can't give argument to non-function {}",
-                self.source(operand.span)
+                self.source_text(operand.span)
             );
-            return Err(self.failure(operand.span, message));
+            return Err(self.evaluation_error(operand.span, message));
         }
         match &operand.expression {
             Expression::Dot => Ok(dot.clone()),
-            Expression::Nil => Err(self.failure(operand.span, "nil is not a command")),
+            Expression::Nil => Err(self.evaluation_error(operand.span, "nil is not a command")),
             Expression::Bool(truth) => Ok(Value::Bool(*truth)),
             Expression::Number(number) => Ok(default_typed_value(*number)),
             Expression::String(text) => Ok(Value::String(text.clone())),
-            Expression::Field(fields) => self.fields(dot, dot.clone(), fields, operand.span, given),
+            Expression::Field(fields) => {
+                self.eval_field_chain(dot, dot.clone(), fields, operand.span, given)
+            }
             Expression::Variable(name, fields) => {
-                let Some(value) = self.variable(name).cloned() else {
+                let Some(value) = self.lookup_variable(name).cloned() else {
                     let message = format!("undefined variable: {name}");
-                    return Err(self.failure(operand.span, message));
+                    return Err(self.evaluation_error(operand.span, message));
                 };
-                self.fields(dot, value, fields, operand.span, given)
+                self.eval_field_chain(dot, value, fields, operand.span, given)
             }
-            Expression::Function(name) => self.function(dot, name, operand.span, given),
-            Expression::Pipeline(pipeline) => {
-                self.nested(pipeline.span, |executor| executor.pipeline(dot, pipeline))
-            }
+            Expression::Function(name) => self.eval_function_call(dot, name, operand.span, given),
+            Expression::Pipeline(pipeline) => self.run_nested(pipeline.span, |executor| {
+                executor.eval_pipeline(dot, pipeline)
+            }),
             Expression::Chain(inner, fields) => {
-                let value = self.operand(dot, inner, CallArguments::empty(inner.span))?;
-                self.fields(dot, value, fields, operand.span, given)
+                let value = self.eval_operand(dot, inner, CallArguments::empty(inner.span))?;
+                self.eval_field_chain(dot, value, fields, operand.span, given)
             }
         }
     }
 
     /// Evaluates `receiver.A.B`, and calls the last field or method with `given`.
-    fn fields(
+    fn eval_field_chain(
         &mut self,
         dot: &Value,
         receiver: Value,
@@ -128,12 +134,12 @@ impl<'t> Executor<'t, '_> {
             } else {
                 CallArguments::empty(span)
             };
-            value = self.field(dot, &value, name, span, given)?;
+            value = self.eval_field(dot, &value, name, span, given)?;
         }
         Ok(value)
     }
 
-    fn field(
+    fn eval_field(
         &mut self,
         dot: &Value,
         receiver: &Value,
@@ -141,13 +147,13 @@ impl<'t> Executor<'t, '_> {
         span: Span,
         given: CallArguments<'t, '_>,
     ) -> ExecResult<Value> {
-        self.step(span, 0)?;
+        self.count_step(span, 0)?;
         if matches!(receiver, Value::Nil) {
             return Ok(Value::Nil);
         }
         let mut arguments = Vec::with_capacity(given.count());
         for operand in given.operands {
-            arguments.push(self.argument(dot, operand, Parameter::Any)?);
+            arguments.push(self.eval_argument(dot, operand, Parameter::Any)?);
         }
         arguments.extend(given.last.cloned());
         let called = match receiver {
@@ -160,9 +166,9 @@ impl<'t> Executor<'t, '_> {
             _ => None,
         };
         match called {
-            Some(Ok(value)) => return self.charge_result(value, given.span),
+            Some(Ok(value)) => return self.count_result_against_limits(value, given.span),
             Some(Err(message)) => {
-                return Err(self.failure(span, format!("error calling {name}: {message}")));
+                return Err(self.evaluation_error(span, format!("error calling {name}: {message}")));
             }
             None => {}
         }
@@ -176,19 +182,19 @@ impl<'t> Executor<'t, '_> {
             Some(value) if arguments.is_empty() => Ok(value),
             Some(_) => {
                 let message = format!("{name} has arguments but cannot be invoked as function");
-                Err(self.failure(span, message))
+                Err(self.evaluation_error(span, message))
             }
             None => {
                 let message = format!(
                     "can't evaluate field {name} in type {}",
                     receiver.type_name()
                 );
-                Err(self.failure(span, message))
+                Err(self.evaluation_error(span, message))
             }
         }
     }
 
-    fn function(
+    fn eval_function_call(
         &mut self,
         dot: &Value,
         name: &str,
@@ -198,44 +204,44 @@ impl<'t> Executor<'t, '_> {
         let custom = self.functions.find(name);
         let arity = custom.map(|function| (function.parameters.len(), false));
         let Some((least, takes_more)) = arity.or_else(|| builtins::arity(name)) else {
-            return Err(self.failure(span, format!("{name:?} is not a defined function")));
+            return Err(self.evaluation_error(span, format!("{name:?} is not a defined function")));
         };
         let count = given.count();
         if count < least || (count > least && !takes_more) {
             let bound = if takes_more { "at least " } else { "" };
             let message =
                 format!("wrong number of args for {name}: want {bound}{least} got {count}");
-            return Err(self.failure(span, message));
+            return Err(self.evaluation_error(span, message));
         }
         if custom.is_none() && matches!(name, "and" | "or") {
-            return self.and_or(dot, name == "or", given);
+            return self.eval_and_or(dot, name == "or", given);
         }
         let parameter = |position: usize| match custom {
             Some(function) => function.parameters[position],
             None if name == "printf" && position == 0 => Parameter::String,
             None => Parameter::Any,
         };
-        let arguments = self.arguments(dot, span, given, parameter)?;
+        let arguments = self.eval_arguments(dot, span, given, parameter)?;
         if let (None, "slice", Some(Value::List(items))) = (custom, name, arguments.first()) {
             // Slicing a list copies it, so count its size against the step limit.
-            self.step(span, size_of_val::<[Value]>(items))?;
+            self.count_step(span, size_of_val::<[Value]>(items))?;
         }
         let result = match custom {
             Some(function) => (function.closure)(&arguments).map_err(BuiltinError::Message),
             None => builtins::call(name, &arguments),
         };
         match result {
-            Ok(value) => self.charge_result(value, given.span),
-            Err(BuiltinError::Overflow) => Err(self.limit(given.span, Limit::Output)),
+            Ok(value) => self.count_result_against_limits(value, given.span),
+            Err(BuiltinError::Overflow) => Err(self.limit_error(given.span, ExecLimit::Output)),
             Err(BuiltinError::Message(message)) => {
-                Err(self.failure(given.span, format!("error calling {name}: {message}")))
+                Err(self.evaluation_error(given.span, format!("error calling {name}: {message}")))
             }
         }
     }
 
     /// Returns the first argument that decides the result, or the last one. Later arguments are not
     /// evaluated.
-    fn and_or(
+    fn eval_and_or(
         &mut self,
         dot: &Value,
         decides: bool,
@@ -243,7 +249,7 @@ impl<'t> Executor<'t, '_> {
     ) -> ExecResult<Value> {
         let mut value = Value::Nil;
         for operand in given.operands {
-            value = self.argument(dot, operand, Parameter::Any)?;
+            value = self.eval_argument(dot, operand, Parameter::Any)?;
             if value.is_true() == decides {
                 return Ok(value);
             }
@@ -252,7 +258,7 @@ impl<'t> Executor<'t, '_> {
     }
 
     /// Evaluates the arguments of a function, each for the parameter at its position.
-    fn arguments(
+    fn eval_arguments(
         &mut self,
         dot: &Value,
         span: Span,
@@ -261,7 +267,7 @@ impl<'t> Executor<'t, '_> {
     ) -> ExecResult<Vec<Value>> {
         let mut arguments = Vec::with_capacity(given.count());
         for (position, operand) in given.operands.iter().enumerate() {
-            arguments.push(self.argument(dot, operand, parameter(position))?);
+            arguments.push(self.eval_argument(dot, operand, parameter(position))?);
         }
         if let Some(last) = given.last {
             arguments.push(self.check_type(last.clone(), parameter(given.operands.len()), span)?);
@@ -270,7 +276,7 @@ impl<'t> Executor<'t, '_> {
     }
 
     /// Evaluates an operand as an argument for `parameter`, which determines the type of a literal.
-    fn argument(
+    fn eval_argument(
         &mut self,
         dot: &Value,
         operand: &'t Operand,
@@ -281,12 +287,12 @@ impl<'t> Executor<'t, '_> {
             Expression::String(text) => text.len(),
             _ => 0,
         };
-        self.step(span, literal_bytes)?;
+        self.count_step(span, literal_bytes)?;
         let value = match (&operand.expression, parameter) {
             (Expression::Nil, Parameter::Any) => Some(Value::Nil),
             (Expression::Nil, _) => {
                 let message = format!("cannot assign nil to {}", parameter.type_name());
-                return Err(self.failure(span, message));
+                return Err(self.evaluation_error(span, message));
             }
             (Expression::Bool(truth), Parameter::Any) => Some(Value::Bool(*truth)),
             (Expression::String(text), Parameter::Any | Parameter::String) => {
@@ -296,7 +302,7 @@ impl<'t> Executor<'t, '_> {
             (Expression::Number(number), Parameter::Int64) => number.integer.map(Value::Int64),
             (Expression::Bool(_) | Expression::String(_) | Expression::Number(_), _) => None,
             _ => {
-                let value = self.operand(dot, operand, CallArguments::empty(span))?;
+                let value = self.eval_operand(dot, operand, CallArguments::empty(span))?;
                 return self.check_type(value, parameter, span);
             }
         };
@@ -305,9 +311,9 @@ impl<'t> Executor<'t, '_> {
                 Parameter::Int64 => "integer",
                 other => other.type_name(),
             };
-            self.failure(
+            self.evaluation_error(
                 span,
-                format!("expected {expected}; found {}", self.source(span)),
+                format!("expected {expected}; found {}", self.source_text(span)),
             )
         })
     }
@@ -315,7 +321,7 @@ impl<'t> Executor<'t, '_> {
     /// Checks that `value` has the parameter's type. The length of a string counts against the step
     /// limit, since the function will read it.
     fn check_type(&mut self, value: Value, parameter: Parameter, span: Span) -> ExecResult<Value> {
-        self.step(span, text_bytes(&value))?;
+        self.count_step(span, text_bytes(&value))?;
         if parameter.accepts(&value) {
             return Ok(value);
         }
@@ -327,17 +333,17 @@ impl<'t> Executor<'t, '_> {
                 other.type_name()
             ),
         };
-        Err(self.failure(span, message))
+        Err(self.evaluation_error(span, message))
     }
 
     /// Charges a call's resulting text against the step and size limits, so that no loop can
     /// produce unlimited text.
-    fn charge_result(&mut self, value: Value, span: Span) -> ExecResult<Value> {
+    fn count_result_against_limits(&mut self, value: Value, span: Span) -> ExecResult<Value> {
         let bytes = text_bytes(&value);
         if bytes > OUTPUT_BYTES_MAX {
-            return Err(self.limit(span, Limit::Output));
+            return Err(self.limit_error(span, ExecLimit::Output));
         }
-        self.step(span, bytes)?;
+        self.count_step(span, bytes)?;
         Ok(value)
     }
 }

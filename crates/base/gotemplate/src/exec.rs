@@ -2,18 +2,18 @@
 //!
 //! The reference is Go's `text/template/exec.go`. Expressions are in `eval`.
 
-use crate::ast::{Condition, List, Node, Pipeline, Range, Span, TemplateCall};
-use crate::builtins::NO_VALUE;
-use crate::error::{ExecError, Limit};
+use crate::ast::{Condition, Node, NodeList, Pipeline, Range, Span, TemplateCall};
+use crate::builtins::NO_VALUE_TEXT;
+use crate::error::{ExecError, ExecLimit};
 use crate::function::Functions;
 use crate::output::Output;
-use crate::parser::{line_of, shorten};
+use crate::parser::{line_of, shorten_for_error};
 use crate::printf;
 use crate::value::Value;
-use crate::{DEPTH_MAX, OUTPUT_BYTES_MAX, STEPS_MAX, Template};
+use crate::{EXEC_STEPS_MAX, NESTING_DEPTH_MAX, OUTPUT_BYTES_MAX, Template};
 
 /// Bytes of text that count as one step.
-const STEP_BYTES: usize = 16;
+const BYTES_PER_STEP: usize = 16;
 
 pub(crate) type ExecResult<T> = Result<T, ExecError>;
 
@@ -33,7 +33,7 @@ pub(crate) fn execute(
         depth: 0,
     };
     if let Some(list) = template.templates.get(&template.name) {
-        executor.list(data, list)?;
+        executor.exec_list(data, list)?;
     }
     Ok(executor.output.into_text())
 }
@@ -52,60 +52,60 @@ pub(crate) struct Executor<'t, 'f> {
 
 /// Control flow after a list of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Flow {
+enum LoopFlow {
     Next,
     Break,
     Continue,
 }
 
 impl<'t> Executor<'t, '_> {
-    pub(crate) fn failure(&self, span: Span, message: impl Into<String>) -> ExecError {
+    pub(crate) fn evaluation_error(&self, span: Span, message: impl Into<String>) -> ExecError {
         ExecError::Evaluation {
-            location: self.location(span),
+            location: self.describe_location(span),
             message: message.into(),
         }
     }
 
-    pub(crate) fn limit(&self, span: Span, limit: Limit) -> ExecError {
+    pub(crate) fn limit_error(&self, span: Span, limit: ExecLimit) -> ExecError {
         ExecError::Limit {
-            location: self.location(span),
+            location: self.describe_location(span),
             limit,
         }
     }
 
     /// Describes a position as Go does: lines count from 1, columns in bytes from 0.
-    fn location(&self, span: Span) -> String {
+    fn describe_location(&self, span: Span) -> String {
         let source = &self.template.source;
         let start = span.start as usize;
         let line_start = source[..start].rfind('\n').map_or(0, |newline| newline + 1);
         let (line, column) = (line_of(source, span.start), start - line_start);
         let (name, executing) = (&self.template.name, self.executing);
-        let context = shorten(self.source(span));
+        let context = shorten_for_error(self.source_text(span));
         format!("{name}:{line}:{column}: executing {executing:?} at <{context}>")
     }
 
-    pub(crate) fn source(&self, span: Span) -> &'t str {
+    pub(crate) fn source_text(&self, span: Span) -> &'t str {
         &self.template.source[span.start as usize..span.end as usize]
     }
 
-    /// Counts one step, and one more for every [`STEP_BYTES`] bytes of text produced.
-    pub(crate) fn step(&mut self, span: Span, bytes: usize) -> ExecResult<()> {
-        self.steps += 1 + (bytes / STEP_BYTES) as u64;
-        if self.steps > STEPS_MAX {
-            Err(self.limit(span, Limit::Steps))
+    /// Counts one step, and one more for every [`BYTES_PER_STEP`] bytes of text produced.
+    pub(crate) fn count_step(&mut self, span: Span, bytes: usize) -> ExecResult<()> {
+        self.steps += 1 + (bytes / BYTES_PER_STEP) as u64;
+        if self.steps > EXEC_STEPS_MAX {
+            Err(self.limit_error(span, ExecLimit::Steps))
         } else {
             Ok(())
         }
     }
 
     /// Runs `body` one level deeper, or fails at the maximum depth.
-    pub(crate) fn nested<T>(
+    pub(crate) fn run_nested<T>(
         &mut self,
         span: Span,
         body: impl FnOnce(&mut Self) -> ExecResult<T>,
     ) -> ExecResult<T> {
-        if self.depth >= DEPTH_MAX {
-            return Err(self.limit(span, Limit::Depth));
+        if self.depth >= NESTING_DEPTH_MAX {
+            return Err(self.limit_error(span, ExecLimit::Depth));
         }
         self.depth += 1;
         let result = body(self);
@@ -113,7 +113,7 @@ impl<'t> Executor<'t, '_> {
         result
     }
 
-    pub(crate) fn variable(&self, name: &str) -> Option<&Value> {
+    pub(crate) fn lookup_variable(&self, name: &str) -> Option<&Value> {
         self.variables
             .iter()
             .rev()
@@ -148,70 +148,70 @@ impl<'t> Executor<'t, '_> {
                 *kept = value;
                 Ok(())
             }
-            None => Err(self.failure(span, format!("undefined variable: {name}"))),
+            None => Err(self.evaluation_error(span, format!("undefined variable: {name}"))),
         }
     }
 
-    fn list(&mut self, dot: &Value, list: &'t List) -> ExecResult<Flow> {
+    fn exec_list(&mut self, dot: &Value, list: &'t NodeList) -> ExecResult<LoopFlow> {
         for node in list {
             let flow = match node {
                 Node::Text(span) => {
-                    self.text(*span)?;
-                    Flow::Next
+                    self.exec_text(*span)?;
+                    LoopFlow::Next
                 }
                 Node::Action(pipeline) => {
-                    self.action(dot, pipeline)?;
-                    Flow::Next
+                    self.exec_action(dot, pipeline)?;
+                    LoopFlow::Next
                 }
-                Node::Condition(condition) => self.condition(dot, condition)?,
-                Node::Range(range) => self.range(dot, range)?,
+                Node::Condition(condition) => self.exec_condition(dot, condition)?,
+                Node::Range(range) => self.exec_range(dot, range)?,
                 Node::Template(call) => {
-                    self.template(dot, call)?;
-                    Flow::Next
+                    self.exec_template_call(dot, call)?;
+                    LoopFlow::Next
                 }
-                Node::Break => Flow::Break,
-                Node::Continue => Flow::Continue,
+                Node::Break => LoopFlow::Break,
+                Node::Continue => LoopFlow::Continue,
             };
-            if flow != Flow::Next {
+            if flow != LoopFlow::Next {
                 return Ok(flow);
             }
         }
-        Ok(Flow::Next)
+        Ok(LoopFlow::Next)
     }
 
-    fn text(&mut self, span: Span) -> ExecResult<()> {
-        self.step(span, 0)?;
-        self.output.push_str(self.source(span));
+    fn exec_text(&mut self, span: Span) -> ExecResult<()> {
+        self.count_step(span, 0)?;
+        self.output.push_str(self.source_text(span));
         self.check_output_limit(span)
     }
 
     fn check_output_limit(&self, span: Span) -> ExecResult<()> {
         if self.output.overflowed() {
-            Err(self.limit(span, Limit::Output))
+            Err(self.limit_error(span, ExecLimit::Output))
         } else {
             Ok(())
         }
     }
 
-    fn action(&mut self, dot: &Value, pipeline: &'t Pipeline) -> ExecResult<()> {
-        let value = self.pipeline(dot, pipeline)?;
+    fn exec_action(&mut self, dot: &Value, pipeline: &'t Pipeline) -> ExecResult<()> {
+        let value = self.eval_pipeline(dot, pipeline)?;
         if !pipeline.variables.is_empty() {
             return Ok(());
         }
         match value {
-            Value::Nil => self.output.push_str(NO_VALUE),
+            Value::Nil => self.output.push_str(NO_VALUE_TEXT),
             value => printf::print_value(&value, &mut self.output),
         }
         self.check_output_limit(pipeline.span)
     }
 
-    fn condition(&mut self, dot: &Value, condition: &'t Condition) -> ExecResult<Flow> {
+    fn exec_condition(&mut self, dot: &Value, condition: &'t Condition) -> ExecResult<LoopFlow> {
         let scope = self.variables.len();
         let mut chosen = (&condition.otherwise, dot.clone());
         let mut span = Span::default();
         for branch in &condition.branches {
             span = branch.pipeline.span;
-            let value = self.pipeline(dot, &branch.pipeline)?;
+            let value = self.eval_pipeline(dot, &branch.pipeline)?;
             if value.is_true() {
                 let dot = if branch.sets_dot { value } else { dot.clone() };
                 chosen = (&branch.body, dot);
@@ -219,14 +219,14 @@ impl<'t> Executor<'t, '_> {
             }
         }
         let (list, dot) = chosen;
-        let flow = self.nested(span, |executor| executor.list(&dot, list))?;
+        let flow = self.run_nested(span, |executor| executor.exec_list(&dot, list))?;
         self.variables.truncate(scope);
         Ok(flow)
     }
 
-    fn range(&mut self, dot: &Value, range: &'t Range) -> ExecResult<Flow> {
+    fn exec_range(&mut self, dot: &Value, range: &'t Range) -> ExecResult<LoopFlow> {
         let scope = self.variables.len();
-        let value = self.pipeline(dot, &range.pipeline)?;
+        let value = self.eval_pipeline(dot, &range.pipeline)?;
         let inner = self.variables.len();
         let span = range.pipeline.span;
         let elements: Box<dyn Iterator<Item = (Option<Value>, Value)> + '_> = match &value {
@@ -245,7 +245,7 @@ impl<'t> Executor<'t, '_> {
             Value::Int(count) | Value::Int64(count) if range.pipeline.variables.len() > 1 => {
                 let message =
                     format!("can't use {count} to iterate over with more than one variable");
-                return Err(self.failure(span, message));
+                return Err(self.evaluation_error(span, message));
             }
             Value::Int(count) => Box::new((0..*count).map(|number| (None, Value::Int(number)))),
             Value::Int64(count) => Box::new((0..*count).map(|number| (None, Value::Int64(number)))),
@@ -254,34 +254,34 @@ impl<'t> Executor<'t, '_> {
                     "range can't iterate over a value of type {}",
                     other.type_name()
                 );
-                return Err(self.failure(span, message));
+                return Err(self.evaluation_error(span, message));
             }
         };
         let mut ran = false;
         for (key, element) in elements {
             ran = true;
-            if self.iteration(range, inner, key, &element)? == Flow::Break {
+            if self.exec_iteration(range, inner, key, &element)? == LoopFlow::Break {
                 break;
             }
         }
-        let mut flow = Flow::Next;
+        let mut flow = LoopFlow::Next;
         if !ran {
-            flow = self.nested(span, |executor| executor.list(dot, &range.otherwise))?;
+            flow = self.run_nested(span, |executor| executor.exec_list(dot, &range.otherwise))?;
         }
         self.variables.truncate(scope);
         Ok(flow)
     }
 
     /// Runs one iteration of a loop. The variables of the loop itself are those below `inner`.
-    fn iteration(
+    fn exec_iteration(
         &mut self,
         range: &'t Range,
         inner: usize,
         key: Option<Value>,
         element: &Value,
-    ) -> ExecResult<Flow> {
+    ) -> ExecResult<LoopFlow> {
         let pipeline = &range.pipeline;
-        self.step(pipeline.span, 0)?;
+        self.count_step(pipeline.span, 0)?;
         let turn = match pipeline.variables.as_slice() {
             [] => [None, None],
             [only] => [Some((only, element.clone())), None],
@@ -290,26 +290,26 @@ impl<'t> Executor<'t, '_> {
         for (name, value) in turn.into_iter().flatten() {
             self.assign(name, value, pipeline.span)?;
         }
-        let flow = self.nested(pipeline.span, |executor| {
-            executor.list(element, &range.body)
+        let flow = self.run_nested(pipeline.span, |executor| {
+            executor.exec_list(element, &range.body)
         })?;
         self.variables.truncate(inner);
         Ok(flow)
     }
 
-    fn template(&mut self, dot: &Value, call: &'t TemplateCall) -> ExecResult<()> {
+    fn exec_template_call(&mut self, dot: &Value, call: &'t TemplateCall) -> ExecResult<()> {
         let Some((name, list)) = self.template.templates.get_key_value(&call.name) else {
             let message = format!("template {:?} not defined", call.name);
-            return Err(self.failure(call.span, message));
+            return Err(self.evaluation_error(call.span, message));
         };
         let dot = match &call.pipeline {
-            Some(pipeline) => self.pipeline(dot, pipeline)?,
+            Some(pipeline) => self.eval_pipeline(dot, pipeline)?,
             None => Value::Nil,
         };
-        self.step(call.span, 0)?;
+        self.count_step(call.span, 0)?;
         let variables = std::mem::replace(&mut self.variables, vec![("$", dot.clone())]);
         let caller = std::mem::replace(&mut self.executing, name);
-        let flow = self.nested(call.span, |executor| executor.list(&dot, list));
+        let flow = self.run_nested(call.span, |executor| executor.exec_list(&dot, list));
         self.variables = variables;
         self.executing = caller;
         flow.map(|_| ())

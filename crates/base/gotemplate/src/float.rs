@@ -13,7 +13,7 @@ pub(crate) fn format(number: f64, verb: char, precision: Option<usize>) -> Strin
         return if number > 0.0 { "+Inf" } else { "-Inf" }.to_owned();
     }
     match (verb, precision) {
-        ('e', _) => scientific(number, precision),
+        ('e', _) => format_scientific(number, precision),
         ('f', None) => format!("{number}"),
         ('f', Some(precision)) => {
             let exact = precision.min(EXACT_DIGITS_MAX);
@@ -21,13 +21,13 @@ pub(crate) fn format(number: f64, verb: char, precision: Option<usize>) -> Strin
             text.extend(std::iter::repeat_n('0', precision - exact));
             text
         }
-        _ => general(number, precision),
+        _ => format_general(number, precision),
     }
 }
 
 /// `d.ddde±dd`, with at least two digits of exponent.
-fn scientific(number: f64, precision: Option<usize>) -> String {
-    let (mut mantissa, exponent) = split(number, precision);
+fn format_scientific(number: f64, precision: Option<usize>) -> String {
+    let (mut mantissa, exponent) = mantissa_and_exponent(number, precision);
     if let Some(precision) = precision
         && precision > EXACT_DIGITS_MAX
     {
@@ -37,7 +37,7 @@ fn scientific(number: f64, precision: Option<usize>) -> String {
     format!("{mantissa}e{sign}{:02}", exponent.unsigned_abs())
 }
 
-fn split(number: f64, precision: Option<usize>) -> (String, i32) {
+fn mantissa_and_exponent(number: f64, precision: Option<usize>) -> (String, i32) {
     let text = match precision {
         None => format!("{number:e}"),
         Some(precision) => format!("{number:.*e}", precision.min(EXACT_DIGITS_MAX)),
@@ -49,9 +49,10 @@ fn split(number: f64, precision: Option<usize>) -> (String, i32) {
 }
 
 /// `%e` for large and small exponents, `%f` for the rest, without trailing zeros.
-fn general(number: f64, precision: Option<usize>) -> String {
+fn format_general(number: f64, precision: Option<usize>) -> String {
     let precision = precision.map(|precision| precision.max(1));
-    let (mantissa, exponent) = split(number, precision.map(|precision| precision - 1));
+    let (mantissa, exponent) =
+        mantissa_and_exponent(number, precision.map(|precision| precision - 1));
     let mut digits: String = mantissa.chars().filter(char::is_ascii_digit).collect();
     digits.truncate(digits.trim_end_matches('0').len().max(1));
     let count = digits.len() as i32;
@@ -67,7 +68,7 @@ fn general(number: f64, precision: Option<usize>) -> String {
         }
     };
     if exponent < -4 || exponent >= threshold {
-        return scientific(number, Some(digits.len() - 1));
+        return format_scientific(number, Some(digits.len() - 1));
     }
     format(number, 'f', Some((count - 1 - exponent).max(0) as usize))
 }

@@ -37,20 +37,20 @@ impl FormatSpec {
             } else {
                 value.type_name()
             };
-            self.string(&name, value, 's', output);
+            self.write_string(&name, value, 's', output);
             return;
         }
         match value {
             Value::Nil if self.verb == 'v' => self.pad("<nil>", output),
-            Value::Nil => self.bad_verb(value, output),
+            Value::Nil => self.write_bad_verb(value, output),
             Value::Bool(truth) if matches!(self.verb, 't' | 'v') => {
                 self.pad(if *truth { "true" } else { "false" }, output);
             }
-            Value::Bool(_) => self.bad_verb(value, output),
-            Value::Int(number) | Value::Int64(number) => self.integer(*number, value, output),
-            Value::Float(number) => self.float(*number, value, output),
-            Value::String(text) => self.string(text, value, self.verb, output),
-            Value::List(items) => self.list(items, output),
+            Value::Bool(_) => self.write_bad_verb(value, output),
+            Value::Int(number) | Value::Int64(number) => self.write_integer(*number, value, output),
+            Value::Float(number) => self.write_float(*number, value, output),
+            Value::String(text) => self.write_string(text, value, self.verb, output),
+            Value::List(items) => self.write_list(items, output),
             Value::Map(map) => {
                 output.push_str("map[");
                 for (index, (key, value)) in map.entries.iter().enumerate() {
@@ -63,16 +63,16 @@ impl FormatSpec {
                 }
                 output.push(']');
             }
-            Value::Object(object) => self.string(&object.print(), value, self.verb, output),
-            Value::Time(time) => self.string(&time.to_string(), value, self.verb, output),
+            Value::Object(object) => self.write_string(&object.print(), value, self.verb, output),
+            Value::Time(time) => self.write_string(&time.to_string(), value, self.verb, output),
             Value::Duration(duration) => {
-                self.named(&duration.to_string(), duration.nanoseconds(), value, output);
+                self.write_named_int(&duration.to_string(), duration.nanoseconds(), value, output);
             }
-            Value::Named(named) => self.named(named.name, named.number, value, output),
+            Value::Named(named) => self.write_named_int(named.name, named.number, value, output),
         }
     }
 
-    fn list(&self, items: &[Value], output: &mut Output) {
+    fn write_list(&self, items: &[Value], output: &mut Output) {
         output.push('[');
         for (index, item) in items.iter().enumerate() {
             if output.overflowed() {
@@ -87,15 +87,15 @@ impl FormatSpec {
     }
 
     /// Formats a named integer: as its name for text verbs, otherwise as its number.
-    fn named(&self, name: &str, number: i64, value: &Value, output: &mut Output) {
+    fn write_named_int(&self, name: &str, number: i64, value: &Value, output: &mut Output) {
         if matches!(self.verb, 'v' | 's' | 'x' | 'X' | 'q') {
-            self.string(name, value, self.verb, output);
+            self.write_string(name, value, self.verb, output);
         } else {
-            self.integer(number, value, output);
+            self.write_integer(number, value, output);
         }
     }
 
-    fn bad_verb(&self, value: &Value, output: &mut Output) {
+    fn write_bad_verb(&self, value: &Value, output: &mut Output) {
         output.push_str(&format!("%!{}(", self.verb));
         write_with_type(value, output);
         output.push(')');
@@ -122,7 +122,7 @@ impl FormatSpec {
         }
     }
 
-    fn integer(&self, number: i64, value: &Value, output: &mut Output) {
+    fn write_integer(&self, number: i64, value: &Value, output: &mut Output) {
         let magnitude = number.unsigned_abs();
         let (digits, prefix) = match self.verb {
             'v' | 'd' => (magnitude.to_string(), ""),
@@ -138,15 +138,15 @@ impl FormatSpec {
             'O' => (format!("{magnitude:o}"), "0o"),
             'x' => (format!("{magnitude:x}"), if self.sharp { "0x" } else { "" }),
             'X' => (format!("{magnitude:X}"), if self.sharp { "0X" } else { "" }),
-            'c' => return self.pad(character(number).encode_utf8(&mut [0; 4]), output),
+            'c' => return self.pad(char_or_replacement(number).encode_utf8(&mut [0; 4]), output),
             'q' => {
-                let character = String::from(character(number));
+                let character = String::from(char_or_replacement(number));
                 return self.pad(&escape::quote(&character, '\'', self.plus), output);
             }
-            'U' => return self.unicode(number, output),
-            _ => return self.bad_verb(value, output),
+            'U' => return self.write_code_point(number, output),
+            _ => return self.write_bad_verb(value, output),
         };
-        let sign = self.sign(number < 0);
+        let sign = self.sign_prefix(number < 0);
         let digits_min = match (self.precision, self.width) {
             (Some(0), _) if number == 0 => return self.pad_with("", ' ', output),
             (Some(precision), _) => precision,
@@ -159,7 +159,7 @@ impl FormatSpec {
         self.pad_with(&text, ' ', output);
     }
 
-    fn sign(&self, negative: bool) -> &'static str {
+    fn sign_prefix(&self, negative: bool) -> &'static str {
         match (negative, self.plus, self.space) {
             (true, ..) => "-",
             (_, true, _) => "+",
@@ -168,23 +168,23 @@ impl FormatSpec {
         }
     }
 
-    fn unicode(&self, number: i64, output: &mut Output) {
+    fn write_code_point(&self, number: i64, output: &mut Output) {
         let digits = self.precision.map_or(4, |precision| precision.max(4));
         let mut text = format!("{number:X}");
         text = format!("U+{}{text}", "0".repeat(digits.saturating_sub(text.len())));
-        let c = character(number);
+        let c = char_or_replacement(number);
         if self.sharp && escape::is_printable(c) {
             text.push_str(&format!(" '{c}'"));
         }
         self.pad_with(&text, ' ', output);
     }
 
-    fn float(&self, number: f64, value: &Value, output: &mut Output) {
+    fn write_float(&self, number: f64, value: &Value, output: &mut Output) {
         let (verb, precision) = match self.verb {
             'v' | 'g' | 'G' => ('g', self.precision),
             'e' | 'E' => ('e', Some(self.precision.unwrap_or(6))),
             'f' | 'F' => ('f', Some(self.precision.unwrap_or(6))),
-            _ => return self.bad_verb(value, output),
+            _ => return self.write_bad_verb(value, output),
         };
         let text = float::format(number.abs(), verb, precision);
         let text = text.trim_start_matches('+');
@@ -194,7 +194,7 @@ impl FormatSpec {
             text.to_owned()
         };
         // Go writes the sign of infinity even without the `+` flag.
-        let plain = self.sign(number.is_sign_negative() && !number.is_nan());
+        let plain = self.sign_prefix(number.is_sign_negative() && !number.is_nan());
         let sign = if number.is_infinite() && plain.is_empty() {
             "+"
         } else {
@@ -210,7 +210,7 @@ impl FormatSpec {
         }
     }
 
-    fn string(&self, text: &str, value: &Value, verb: char, output: &mut Output) {
+    fn write_string(&self, text: &str, value: &Value, verb: char, output: &mut Output) {
         let cut = match self
             .precision
             .and_then(|count| text.char_indices().nth(count))
@@ -228,13 +228,13 @@ impl FormatSpec {
                 self.pad(&format!("`{cut}`"), output);
             }
             'q' => self.pad(&escape::quote(cut, '"', self.plus), output),
-            'x' | 'X' => self.pad(&self.hex(text), output),
-            _ => self.bad_verb(value, output),
+            'x' | 'X' => self.pad(&self.encode_hex(text), output),
+            _ => self.write_bad_verb(value, output),
         }
     }
 
     /// Returns the bytes in hexadecimal; here the precision counts bytes.
-    fn hex(&self, text: &str) -> String {
+    fn encode_hex(&self, text: &str) -> String {
         let upper = self.verb == 'X';
         let prefix = match (self.sharp, upper) {
             (true, true) => "0X",
@@ -269,7 +269,7 @@ pub(crate) fn write_with_type(value: &Value, output: &mut Output) {
     FormatSpec::for_verb('v').write(value, output);
 }
 
-fn character(number: i64) -> char {
+fn char_or_replacement(number: i64) -> char {
     u32::try_from(number)
         .ok()
         .and_then(char::from_u32)

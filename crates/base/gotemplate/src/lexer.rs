@@ -69,8 +69,8 @@ pub(crate) struct Tokens {
     pub(crate) error: String,
 }
 
-const LEFT: &str = "{{";
-const RIGHT: &str = "}}";
+const LEFT_DELIMITER: &str = "{{";
+const RIGHT_DELIMITER: &str = "}}";
 const COMMENT_START: &str = "/*";
 const COMMENT_END: &str = "*/";
 /// A trim marker is a minus and the white space that separates it.
@@ -86,7 +86,7 @@ pub(crate) fn tokenize(source: &str) -> Tokens {
         paren_depth: 0,
         list: Vec::new(),
     };
-    let error = lexer.text().err().unwrap_or_default();
+    let error = lexer.lex_text().err().unwrap_or_default();
     if !error.is_empty() {
         lexer.emit(TokenKind::Error);
     }
@@ -148,9 +148,9 @@ impl Lexer<'_> {
     }
 
     /// Reads literal text and the actions within it.
-    fn text(&mut self) -> LexResult {
+    fn lex_text(&mut self) -> LexResult {
         loop {
-            let Some(offset) = self.source[self.position..].find(LEFT) else {
+            let Some(offset) = self.source[self.position..].find(LEFT_DELIMITER) else {
                 self.position = self.bytes.len();
                 if self.position > self.start {
                     self.emit(TokenKind::Text);
@@ -159,7 +159,7 @@ impl Lexer<'_> {
             };
             let delim = self.position + offset;
             let mut text_end = delim;
-            if has_left_trim(&self.bytes[delim + LEFT.len()..]) {
+            if has_left_trim(&self.bytes[delim + LEFT_DELIMITER.len()..]) {
                 while text_end > self.start && is_space(self.bytes[text_end - 1]) {
                     text_end -= 1;
                 }
@@ -170,12 +170,12 @@ impl Lexer<'_> {
             }
             self.position = delim;
             self.start = delim;
-            self.left_delim()?;
+            self.lex_left_delimiter()?;
         }
     }
 
-    fn left_delim(&mut self) -> LexResult {
-        self.position += LEFT.len();
+    fn lex_left_delimiter(&mut self) -> LexResult {
+        self.position += LEFT_DELIMITER.len();
         let marker = if has_left_trim(self.rest()) {
             TRIM_MARKER_BYTES
         } else {
@@ -183,25 +183,25 @@ impl Lexer<'_> {
         };
         if self.source[self.position + marker..].starts_with(COMMENT_START) {
             self.position += marker;
-            return self.comment();
+            return self.lex_comment();
         }
         self.emit(TokenKind::LeftDelim);
         self.position += marker;
         self.start = self.position;
         self.paren_depth = 0;
-        self.action()
+        self.lex_action()
     }
 
-    fn comment(&mut self) -> LexResult {
+    fn lex_comment(&mut self) -> LexResult {
         self.position += COMMENT_START.len();
         let Some(end) = self.source[self.position..].find(COMMENT_END) else {
             return Err("unclosed comment".to_owned());
         };
         self.position += end + COMMENT_END.len();
-        let Some(trim) = right_delim(self.rest()) else {
+        let Some(trim) = match_right_delimiter(self.rest()) else {
             return Err("comment ends before closing delimiter".to_owned());
         };
-        self.position += RIGHT.len() + if trim { TRIM_MARKER_BYTES } else { 0 };
+        self.position += RIGHT_DELIMITER.len() + if trim { TRIM_MARKER_BYTES } else { 0 };
         self.resume_text(trim);
         Ok(())
     }
@@ -219,9 +219,9 @@ impl Lexer<'_> {
     }
 
     /// Reads the inside of an action, including its closing delimiter.
-    fn action(&mut self) -> LexResult {
+    fn lex_action(&mut self) -> LexResult {
         loop {
-            if let Some(trim) = right_delim(self.rest()) {
+            if let Some(trim) = match_right_delimiter(self.rest()) {
                 if self.paren_depth > 0 {
                     return Err("unclosed left paren".to_owned());
                 }
@@ -229,21 +229,21 @@ impl Lexer<'_> {
                     self.position += TRIM_MARKER_BYTES;
                     self.start = self.position;
                 }
-                self.position += RIGHT.len();
+                self.position += RIGHT_DELIMITER.len();
                 self.emit(TokenKind::RightDelim);
                 self.resume_text(trim);
                 return Ok(());
             }
-            self.inside_action()?;
+            self.lex_action_token()?;
         }
     }
 
-    fn inside_action(&mut self) -> LexResult {
+    fn lex_action_token(&mut self) -> LexResult {
         let Some(first) = self.next() else {
             return Err("unclosed action".to_owned());
         };
         match first {
-            ' ' | '\t' | '\r' | '\n' => self.space(),
+            ' ' | '\t' | '\r' | '\n' => self.lex_space(),
             '=' => self.emit(TokenKind::Assign),
             ':' => {
                 if self.next() != Some('=') {
@@ -253,8 +253,8 @@ impl Lexer<'_> {
             }
             '|' => self.emit(TokenKind::Pipe),
             ',' => self.emit(TokenKind::Comma),
-            '"' => self.quoted('"', TokenKind::QuotedString, "unterminated quoted string")?,
-            '\'' => self.quoted('\'', TokenKind::Char, "unterminated character constant")?,
+            '"' => self.lex_quoted('"', TokenKind::QuotedString, "unterminated quoted string")?,
+            '\'' => self.lex_quoted('\'', TokenKind::Char, "unterminated character constant")?,
             '`' => {
                 let Some(end) = self.source[self.position..].find('`') else {
                     return Err("unterminated raw quoted string".to_owned());
@@ -262,11 +262,11 @@ impl Lexer<'_> {
                 self.position += end + 1;
                 self.emit(TokenKind::RawString);
             }
-            '$' => self.field_or_variable(TokenKind::Variable)?,
+            '$' => self.lex_field_or_variable(TokenKind::Variable)?,
             '.' if !self.peek().is_some_and(|c| c.is_ascii_digit()) => {
-                self.field_or_variable(TokenKind::Field)?;
+                self.lex_field_or_variable(TokenKind::Field)?;
             }
-            '.' | '+' | '-' | '0'..='9' => self.number()?,
+            '.' | '+' | '-' | '0'..='9' => self.lex_number()?,
             '(' => {
                 self.paren_depth += 1;
                 self.emit(TokenKind::LeftParen);
@@ -278,7 +278,7 @@ impl Lexer<'_> {
                 self.paren_depth -= 1;
                 self.emit(TokenKind::RightParen);
             }
-            c if is_alphanumeric(c) => self.identifier()?,
+            c if is_alphanumeric(c) => self.lex_identifier()?,
             ' '..='~' => self.emit(TokenKind::Sign),
             c => return Err(format!("unrecognized character in action: {c:?}")),
         }
@@ -286,9 +286,9 @@ impl Lexer<'_> {
     }
 
     /// Reads a run of white space. The last character may belong to a trim marker.
-    fn space(&mut self) {
+    fn lex_space(&mut self) {
         self.skip_space();
-        if right_delim(&self.bytes[self.position - 1..]) == Some(true) {
+        if match_right_delimiter(&self.bytes[self.position - 1..]) == Some(true) {
             self.position -= 1;
         }
         if self.position > self.start {
@@ -296,7 +296,7 @@ impl Lexer<'_> {
         }
     }
 
-    fn quoted(&mut self, quote: char, kind: TokenKind, unterminated: &str) -> LexResult {
+    fn lex_quoted(&mut self, quote: char, kind: TokenKind, unterminated: &str) -> LexResult {
         loop {
             match self.next() {
                 Some('\\') => match self.next() {
@@ -312,7 +312,7 @@ impl Lexer<'_> {
         Ok(())
     }
 
-    fn field_or_variable(&mut self, kind: TokenKind) -> LexResult {
+    fn lex_field_or_variable(&mut self, kind: TokenKind) -> LexResult {
         if self.at_terminator() {
             self.emit(if kind == TokenKind::Field {
                 TokenKind::Dot
@@ -321,12 +321,12 @@ impl Lexer<'_> {
             });
             return Ok(());
         }
-        self.word()?;
+        self.scan_word()?;
         self.emit(kind);
         Ok(())
     }
 
-    fn word(&mut self) -> LexResult {
+    fn scan_word(&mut self) -> LexResult {
         while self.peek().is_some_and(is_alphanumeric) {
             self.next();
         }
@@ -336,8 +336,8 @@ impl Lexer<'_> {
         }
     }
 
-    fn identifier(&mut self) -> LexResult {
-        self.word()?;
+    fn lex_identifier(&mut self) -> LexResult {
+        self.scan_word()?;
         self.emit(match &self.source[self.start..self.position] {
             "block" => TokenKind::Block,
             "break" => TokenKind::Break,
@@ -357,7 +357,7 @@ impl Lexer<'_> {
     }
 
     /// Reads the characters of a number. The parser checks whether it is valid.
-    fn number(&mut self) -> LexResult {
+    fn lex_number(&mut self) -> LexResult {
         self.position = self.start;
         self.accept("+-");
         let mut digits = "0123456789_";
@@ -398,7 +398,7 @@ impl Lexer<'_> {
             None | Some(b' ' | b'\t' | b'\r' | b'\n' | b'.' | b',' | b'|' | b':' | b')' | b'(') => {
                 true
             }
-            Some(_) => self.rest().starts_with(RIGHT.as_bytes()),
+            Some(_) => self.rest().starts_with(RIGHT_DELIMITER.as_bytes()),
         }
     }
 }
@@ -417,14 +417,15 @@ fn has_left_trim(rest: &[u8]) -> bool {
 
 /// Returns `None` unless `rest` starts with a closing delimiter, otherwise whether it has a trim
 /// marker.
-fn right_delim(rest: &[u8]) -> Option<bool> {
+fn match_right_delimiter(rest: &[u8]) -> Option<bool> {
     if let [space, b'-', after @ ..] = rest
         && is_space(*space)
-        && after.starts_with(RIGHT.as_bytes())
+        && after.starts_with(RIGHT_DELIMITER.as_bytes())
     {
         return Some(true);
     }
-    rest.starts_with(RIGHT.as_bytes()).then_some(false)
+    rest.starts_with(RIGHT_DELIMITER.as_bytes())
+        .then_some(false)
 }
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ mod value;
 
 use std::collections::HashMap;
 
-pub use error::{ExecError, Limit, ParseError};
+pub use error::{ExecError, ExecLimit, ParseError};
 pub use function::{Functions, Parameter};
 pub use literal::split_radix;
 pub use time::{Duration, Time};
@@ -60,11 +60,11 @@ pub const OUTPUT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Maximum number of steps of one execution: nodes walked and expressions evaluated, and one for
 /// every 16 bytes of text produced. A server line of an HAProxy file takes some twenty.
-pub const STEPS_MAX: u64 = 10_000_000;
+pub const EXEC_STEPS_MAX: u64 = 10_000_000;
 
 /// Maximum nesting of parentheses and control structures in a source, and of these and of
 /// `template` calls in an execution. Each level uses stack.
-pub const DEPTH_MAX: u32 = 100;
+pub const NESTING_DEPTH_MAX: u32 = 100;
 
 /// A parsed template, with the templates it defines. It can be executed repeatedly and
 /// concurrently.
@@ -73,7 +73,7 @@ pub struct Template {
     name: String,
     source: String,
     /// The template called `name`, and every `define` and `block`.
-    templates: HashMap<String, ast::List>,
+    templates: HashMap<String, ast::NodeList>,
 }
 
 impl Template {

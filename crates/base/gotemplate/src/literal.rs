@@ -26,7 +26,7 @@ impl From<i64> for Number {
 }
 
 /// Parses a number token.
-pub(crate) fn number(text: &str) -> Result<Number, String> {
+pub(crate) fn parse_number(text: &str) -> Result<Number, String> {
     if text.ends_with('i') {
         return Err(format!("imaginary numbers are not supported: {text:?}"));
     }
@@ -46,7 +46,7 @@ pub(crate) fn number(text: &str) -> Result<Number, String> {
     }
     let plain = lower.replace('_', "");
     if plain.contains(['.', 'e']) && !plain.starts_with("0x") {
-        return float(text, negative, &plain);
+        return parse_float(text, negative, &plain);
     }
     let (body, radix) = split_radix(&plain);
     if body.is_empty() || !body.chars().all(|c| c.is_digit(radix)) {
@@ -70,7 +70,7 @@ pub fn split_radix(lower: &str) -> (&str, u32) {
     }
 }
 
-fn float(text: &str, negative: bool, plain: &str) -> Result<Number, String> {
+fn parse_float(text: &str, negative: bool, plain: &str) -> Result<Number, String> {
     let magnitude: f64 = plain
         .parse()
         .map_err(|_| format!("illegal number syntax: {text:?}"))?;
@@ -100,7 +100,7 @@ fn underscores_separate_digits(lower: &str) -> bool {
 }
 
 /// Parses a character constant with its quotes. Its value is its code point.
-pub(crate) fn character(text: &str) -> Result<Number, String> {
+pub(crate) fn parse_char_constant(text: &str) -> Result<Number, String> {
     let malformed = || format!("malformed character constant: {text}");
     let body = text
         .get(1..text.len().saturating_sub(1))
@@ -117,7 +117,7 @@ pub(crate) fn character(text: &str) -> Result<Number, String> {
 }
 
 /// Parses a quoted string with its quotes. Bytes that are not valid UTF-8 become U+FFFD.
-pub(crate) fn quoted(text: &str) -> Result<String, String> {
+pub(crate) fn parse_quoted_string(text: &str) -> Result<String, String> {
     let invalid = || format!("invalid string literal: {text}");
     let mut rest = text
         .get(1..text.len().saturating_sub(1))
@@ -135,7 +135,7 @@ pub(crate) fn quoted(text: &str) -> Result<String, String> {
 }
 
 /// Parses a raw string with its back quotes; carriage returns are dropped, as in Go.
-pub(crate) fn raw(text: &str) -> String {
+pub(crate) fn parse_raw_string(text: &str) -> String {
     text.trim_matches('`').replace('\r', "")
 }
 
@@ -168,22 +168,22 @@ fn unquote_char(text: &str, quote: char) -> Option<(CharOrByte, &str)> {
         '\\' => simple('\\'),
         '\'' | '"' if escape == quote => simple(quote),
         'x' => {
-            let (code, rest) = digits(rest, 2, 16)?;
+            let (code, rest) = parse_fixed_digits(rest, 2, 16)?;
             Some((CharOrByte::Byte(u8::try_from(code).ok()?), rest))
         }
         'u' | 'U' => {
-            let (code, rest) = digits(rest, if escape == 'u' { 4 } else { 8 }, 16)?;
+            let (code, rest) = parse_fixed_digits(rest, if escape == 'u' { 4 } else { 8 }, 16)?;
             Some((CharOrByte::Char(char::from_u32(code)?), rest))
         }
         '0'..='7' => {
-            let (code, rest) = digits(&text[1..], 3, 8)?;
+            let (code, rest) = parse_fixed_digits(&text[1..], 3, 8)?;
             Some((CharOrByte::Byte(u8::try_from(code).ok()?), rest))
         }
         _ => None,
     }
 }
 
-fn digits(text: &str, count: usize, radix: u32) -> Option<(u32, &str)> {
+fn parse_fixed_digits(text: &str, count: usize, radix: u32) -> Option<(u32, &str)> {
     let body = text.get(..count)?;
     if !body.chars().all(|c| c.is_digit(radix)) {
         return None;
@@ -209,7 +209,7 @@ mod tests {
             ("0x_ff", 255),
             ("-9223372036854775808", i64::MIN),
         ] {
-            let number = number(text).unwrap();
+            let number = parse_number(text).unwrap();
             assert_eq!(number.integer, Some(value), "{text}");
             assert!(!number.written_as_float, "{text}");
         }
@@ -217,41 +217,44 @@ mod tests {
 
     #[test]
     fn integral_float_is_also_an_integer() {
-        let thousand = number("1e3").unwrap();
+        let thousand = parse_number("1e3").unwrap();
         assert_eq!((thousand.integer, thousand.float), (Some(1000), 1000.0));
         assert!(thousand.written_as_float);
-        assert_eq!(number("1.5").unwrap().integer, None);
-        assert_eq!(number("1e40").unwrap().integer, None);
-        assert_eq!(number("9223372036854775808.0").unwrap().integer, None);
+        assert_eq!(parse_number("1.5").unwrap().integer, None);
+        assert_eq!(parse_number("1e40").unwrap().integer, None);
+        assert_eq!(parse_number("9223372036854775808.0").unwrap().integer, None);
     }
 
     #[test]
     fn invalid_numbers_are_rejected() {
         for text in "08 0x 1__0 _ 1_ 1_.5 9223372036854775808 1e999 2i 0x1p4".split(' ') {
-            assert!(number(text).is_err(), "{text}");
+            assert!(parse_number(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn escapes_are_resolved() {
         assert_eq!(
-            quoted(r#""a\tb\n\"\\\x41\101\u00e9\U0001F600""#).unwrap(),
+            parse_quoted_string(r#""a\tb\n\"\\\x41\101\u00e9\U0001F600""#).unwrap(),
             "a\tb\n\"\\AAé😀"
         );
-        assert_eq!(quoted(r#""\xc3\xa9 \xff""#).unwrap(), "é \u{fffd}");
+        assert_eq!(
+            parse_quoted_string(r#""\xc3\xa9 \xff""#).unwrap(),
+            "é \u{fffd}"
+        );
         for bad in [r#""\z""#, r#""\'""#, r#""\x1""#, r#""\ud800""#, r#""\400""#] {
-            assert!(quoted(bad).is_err(), "{bad}");
+            assert!(parse_quoted_string(bad).is_err(), "{bad}");
         }
-        assert_eq!(raw("`a\\n\r`"), "a\\n");
+        assert_eq!(parse_raw_string("`a\\n\r`"), "a\\n");
     }
 
     #[test]
     fn character_literal_yields_code_point() {
-        assert_eq!(character("'a'").unwrap().integer, Some(97));
-        assert_eq!(character(r"'\''").unwrap().integer, Some(39));
-        assert_eq!(character("'é'").unwrap().integer, Some(233));
+        assert_eq!(parse_char_constant("'a'").unwrap().integer, Some(97));
+        assert_eq!(parse_char_constant(r"'\''").unwrap().integer, Some(39));
+        assert_eq!(parse_char_constant("'é'").unwrap().integer, Some(233));
         for bad in ["''", "'ab'", r"'\''x'"] {
-            assert!(character(bad).is_err(), "{bad}");
+            assert!(parse_char_constant(bad).is_err(), "{bad}");
         }
     }
 }

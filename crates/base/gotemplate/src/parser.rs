@@ -5,14 +5,14 @@
 
 use std::collections::HashMap;
 
-use crate::ast::{Branch, Condition, List, Node, Pipeline, Range, Span, TemplateCall};
+use crate::ast::{Branch, Condition, Node, NodeList, Pipeline, Range, Span, TemplateCall};
 use crate::error::ParseError;
 use crate::lexer::{Token, TokenKind, Tokens, tokenize};
-use crate::{DEPTH_MAX, SOURCE_BYTES_MAX, literal};
+use crate::{NESTING_DEPTH_MAX, SOURCE_BYTES_MAX, literal};
 
 /// Maximum number of variables in scope. Each use of a variable searches them, so the limit bounds
 /// the parsing time.
-pub(crate) const VARIABLES_MAX: usize = 1_000;
+pub(crate) const VARIABLES_IN_SCOPE_MAX: usize = 1_000;
 
 pub(crate) type ParseResult<T> = Result<T, ParseError>;
 
@@ -21,7 +21,7 @@ pub(crate) fn parse(
     name: &str,
     source: &str,
     functions: &[&str],
-) -> Result<HashMap<String, List>, ParseError> {
+) -> Result<HashMap<String, NodeList>, ParseError> {
     if source.len() > SOURCE_BYTES_MAX {
         return Err(ParseError::TooLarge {
             template: name.to_owned(),
@@ -41,7 +41,7 @@ pub(crate) fn parse(
         depth: 0,
         templates: HashMap::new(),
     };
-    parser.file()?;
+    parser.parse_file()?;
     Ok(parser.templates)
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct Parser<'s> {
     pub(crate) variables: Vec<String>,
     range_depth: u32,
     depth: u32,
-    templates: HashMap<String, List>,
+    templates: HashMap<String, NodeList>,
 }
 
 /// End of a list of nodes.
@@ -76,7 +76,7 @@ impl Terminator {
     }
 }
 
-enum Item {
+enum NodeOrTerminator {
     Node(Node),
     Terminator(Terminator),
 }
@@ -141,21 +141,24 @@ impl<'s> Parser<'s> {
     }
 
     /// Returns an error with `message` at the last token taken.
-    pub(crate) fn failure(&self, message: impl Into<String>) -> ParseError {
+    pub(crate) fn syntax_error(&self, message: impl Into<String>) -> ParseError {
         let token = self.token_at(self.position.saturating_sub(1));
-        self.failure_at(token, message.into())
+        self.syntax_error_at(token, message.into())
     }
 
-    pub(crate) fn unexpected(&self, token: Token, context: &str) -> ParseError {
+    pub(crate) fn unexpected_token_error(&self, token: Token, context: &str) -> ParseError {
         let message = match token.kind {
             TokenKind::Error => self.tokens.error.clone(),
             TokenKind::Eof => "unexpected EOF".to_owned(),
-            _ => format!("unexpected {:?} in {context}", shorten(self.text(token))),
+            _ => format!(
+                "unexpected {:?} in {context}",
+                shorten_for_error(self.text(token))
+            ),
         };
-        self.failure_at(token, message)
+        self.syntax_error_at(token, message)
     }
 
-    fn failure_at(&self, token: Token, message: String) -> ParseError {
+    fn syntax_error_at(&self, token: Token, message: String) -> ParseError {
         ParseError::Syntax {
             template: self.name.to_owned(),
             line: line_of(self.source, token.start),
@@ -168,17 +171,17 @@ impl<'s> Parser<'s> {
         if token.kind == kind {
             Ok(())
         } else {
-            Err(self.unexpected(token, context))
+            Err(self.unexpected_token_error(token, context))
         }
     }
 
     /// Runs `parse` one level deeper, or fails at the maximum depth.
-    pub(crate) fn nested<T>(
+    pub(crate) fn parse_nested<T>(
         &mut self,
         parse: impl FnOnce(&mut Self) -> ParseResult<T>,
     ) -> ParseResult<T> {
-        if self.depth >= DEPTH_MAX {
-            return Err(self.failure(format!("nesting exceeds {DEPTH_MAX} levels")));
+        if self.depth >= NESTING_DEPTH_MAX {
+            return Err(self.syntax_error(format!("nesting exceeds {NESTING_DEPTH_MAX} levels")));
         }
         self.depth += 1;
         let parsed = parse(self);
@@ -186,24 +189,24 @@ impl<'s> Parser<'s> {
         parsed
     }
 
-    fn file(&mut self) -> ParseResult<()> {
-        let mut list = List::new();
+    fn parse_file(&mut self) -> ParseResult<()> {
+        let mut list = NodeList::new();
         while self.peek().kind != TokenKind::Eof {
-            if self.definition()? {
+            if self.parse_definition()? {
                 continue;
             }
-            match self.item()? {
-                Item::Node(node) => list.push(node),
-                Item::Terminator(terminator) => {
-                    return Err(self.failure(format!("unexpected {}", terminator.text())));
+            match self.parse_item()? {
+                NodeOrTerminator::Node(node) => list.push(node),
+                NodeOrTerminator::Terminator(terminator) => {
+                    return Err(self.syntax_error(format!("unexpected {}", terminator.text())));
                 }
             }
         }
-        self.add(self.name, list)
+        self.add_template(self.name, list)
     }
 
     /// Parses `{{define "name"}}…{{end}}`, which is allowed only outside of all other structures.
-    fn definition(&mut self) -> ParseResult<bool> {
+    fn parse_definition(&mut self) -> ParseResult<bool> {
         let start = self.position;
         if self.next().kind != TokenKind::LeftDelim
             || self.next_non_space().kind != TokenKind::Define
@@ -211,21 +214,21 @@ impl<'s> Parser<'s> {
             self.rewind(start);
             return Ok(false);
         }
-        let name = self.template_name("define clause")?;
+        let name = self.parse_template_name("define clause")?;
         self.expect(TokenKind::RightDelim, "define clause")?;
-        let list = self.separate_body("define clause")?;
-        self.add(&name, list)?;
+        let list = self.parse_template_body("define clause")?;
+        self.add_template(&name, list)?;
         Ok(true)
     }
 
     /// Parses the body of a `define` or `block`. It has access to no variable but `$` and to no
     /// enclosing loop.
-    fn separate_body(&mut self, context: &str) -> ParseResult<List> {
+    fn parse_template_body(&mut self, context: &str) -> ParseResult<NodeList> {
         let variables = std::mem::replace(&mut self.variables, vec!["$".to_owned()]);
         let range_depth = std::mem::take(&mut self.range_depth);
-        let (list, terminator) = self.list()?;
+        let (list, terminator) = self.parse_list()?;
         if terminator != Terminator::End {
-            return Err(self.failure(format!("unexpected {} in {context}", terminator.text())));
+            return Err(self.syntax_error(format!("unexpected {} in {context}", terminator.text())));
         }
         self.variables = variables;
         self.range_depth = range_depth;
@@ -233,11 +236,13 @@ impl<'s> Parser<'s> {
     }
 
     /// Adds a template. A blank one neither replaces another nor prevents its definition.
-    fn add(&mut self, name: &str, list: List) -> ParseResult<()> {
+    fn add_template(&mut self, name: &str, list: NodeList) -> ParseResult<()> {
         match self.templates.get(name) {
             Some(existing) if !self.is_blank(existing) => {
                 if !self.is_blank(&list) {
-                    return Err(self.failure(format!("multiple definition of template {name:?}")));
+                    return Err(
+                        self.syntax_error(format!("multiple definition of template {name:?}"))
+                    );
                 }
             }
             _ => {
@@ -248,7 +253,7 @@ impl<'s> Parser<'s> {
     }
 
     /// Whether a template contains only white space.
-    fn is_blank(&self, list: &List) -> bool {
+    fn is_blank(&self, list: &NodeList) -> bool {
         list.iter().all(|node| match node {
             Node::Text(span) => self.source[span.start as usize..span.end as usize]
                 .trim()
@@ -257,88 +262,87 @@ impl<'s> Parser<'s> {
         })
     }
 
-    fn template_name(&mut self, context: &str) -> ParseResult<String> {
+    fn parse_template_name(&mut self, context: &str) -> ParseResult<String> {
         let token = self.next_non_space();
         match token.kind {
-            TokenKind::QuotedString => {
-                literal::quoted(self.text(token)).map_err(|message| self.failure(message))
-            }
-            TokenKind::RawString => Ok(literal::raw(self.text(token))),
-            _ => Err(self.unexpected(token, context)),
+            TokenKind::QuotedString => literal::parse_quoted_string(self.text(token))
+                .map_err(|message| self.syntax_error(message)),
+            TokenKind::RawString => Ok(literal::parse_raw_string(self.text(token))),
+            _ => Err(self.unexpected_token_error(token, context)),
         }
     }
 
     /// Parses nodes up to and including the `{{end}}` or `{{else` that ends them.
-    fn list(&mut self) -> ParseResult<(List, Terminator)> {
-        self.nested(|parser| {
-            let mut list = List::new();
+    fn parse_list(&mut self) -> ParseResult<(NodeList, Terminator)> {
+        self.parse_nested(|parser| {
+            let mut list = NodeList::new();
             while parser.peek_non_space().kind != TokenKind::Eof {
-                match parser.item()? {
-                    Item::Node(node) => list.push(node),
-                    Item::Terminator(terminator) => return Ok((list, terminator)),
+                match parser.parse_item()? {
+                    NodeOrTerminator::Node(node) => list.push(node),
+                    NodeOrTerminator::Terminator(terminator) => return Ok((list, terminator)),
                 }
             }
-            Err(parser.unexpected(parser.peek(), "template"))
+            Err(parser.unexpected_token_error(parser.peek(), "template"))
         })
     }
 
-    fn item(&mut self) -> ParseResult<Item> {
+    fn parse_item(&mut self) -> ParseResult<NodeOrTerminator> {
         let token = self.next_non_space();
         match token.kind {
-            TokenKind::Text => Ok(Item::Node(Node::Text(Span {
+            TokenKind::Text => Ok(NodeOrTerminator::Node(Node::Text(Span {
                 start: token.start,
                 end: token.end,
             }))),
-            TokenKind::LeftDelim => self.action(),
-            _ => Err(self.unexpected(token, "input")),
+            TokenKind::LeftDelim => self.parse_action(),
+            _ => Err(self.unexpected_token_error(token, "input")),
         }
     }
 
-    fn action(&mut self) -> ParseResult<Item> {
+    fn parse_action(&mut self) -> ParseResult<NodeOrTerminator> {
         let before = self.position;
         let token = self.next_non_space();
         let node = match token.kind {
-            TokenKind::Block => self.block()?,
-            TokenKind::Break => self.loop_keyword("{{break}}", Node::Break)?,
-            TokenKind::Continue => self.loop_keyword("{{continue}}", Node::Continue)?,
+            TokenKind::Block => self.parse_block()?,
+            TokenKind::Break => self.parse_loop_keyword("{{break}}", Node::Break)?,
+            TokenKind::Continue => self.parse_loop_keyword("{{continue}}", Node::Continue)?,
             TokenKind::Else => {
                 if !matches!(self.peek_non_space().kind, TokenKind::If | TokenKind::With) {
                     self.expect(TokenKind::RightDelim, "else")?;
                 }
-                return Ok(Item::Terminator(Terminator::Else));
+                return Ok(NodeOrTerminator::Terminator(Terminator::Else));
             }
             TokenKind::End => {
                 self.expect(TokenKind::RightDelim, "end")?;
-                return Ok(Item::Terminator(Terminator::End));
+                return Ok(NodeOrTerminator::Terminator(Terminator::End));
             }
-            TokenKind::If | TokenKind::With => self.condition(token.kind)?,
-            TokenKind::Range => self.range()?,
-            TokenKind::Template => self.template()?,
+            TokenKind::If | TokenKind::With => self.parse_condition(token.kind)?,
+            TokenKind::Range => self.parse_range()?,
+            TokenKind::Template => self.parse_template_call()?,
             _ => {
                 self.rewind(before);
-                Node::Action(self.pipeline("command", TokenKind::RightDelim)?)
+                Node::Action(self.parse_pipeline("command", TokenKind::RightDelim)?)
             }
         };
-        Ok(Item::Node(node))
+        Ok(NodeOrTerminator::Node(node))
     }
 
-    fn loop_keyword(&mut self, word: &str, node: Node) -> ParseResult<Node> {
+    fn parse_loop_keyword(&mut self, word: &str, node: Node) -> ParseResult<Node> {
         self.expect(TokenKind::RightDelim, word)?;
         if self.range_depth == 0 {
-            return Err(self.failure(format!("{word} outside {{{{range}}}}")));
+            return Err(self.syntax_error(format!("{word} outside {{{{range}}}}")));
         }
         Ok(node)
     }
 
-    fn condition(&mut self, word: TokenKind) -> ParseResult<Node> {
+    fn parse_condition(&mut self, word: TokenKind) -> ParseResult<Node> {
         let scope = self.variables.len();
         let sets_dot = word == TokenKind::With;
         let context = if sets_dot { "with" } else { "if" };
         let mut branches = Vec::new();
-        let mut otherwise = List::new();
+        let mut otherwise = NodeList::new();
         loop {
-            let pipeline = self.pipeline(context, TokenKind::RightDelim)?;
-            let (body, terminator) = self.list()?;
+            let pipeline = self.parse_pipeline(context, TokenKind::RightDelim)?;
+            let (body, terminator) = self.parse_list()?;
             branches.push(Branch {
                 sets_dot,
                 pipeline,
@@ -351,7 +355,7 @@ impl<'s> Parser<'s> {
                 self.next();
                 continue;
             }
-            otherwise = self.last_else()?;
+            otherwise = self.parse_final_else()?;
             break;
         }
         self.variables.truncate(scope);
@@ -361,24 +365,24 @@ impl<'s> Parser<'s> {
         }))
     }
 
-    fn last_else(&mut self) -> ParseResult<List> {
-        let (list, terminator) = self.list()?;
+    fn parse_final_else(&mut self) -> ParseResult<NodeList> {
+        let (list, terminator) = self.parse_list()?;
         if terminator != Terminator::End {
-            return Err(self.failure(format!("expected end; found {}", terminator.text())));
+            return Err(self.syntax_error(format!("expected end; found {}", terminator.text())));
         }
         Ok(list)
     }
 
-    fn range(&mut self) -> ParseResult<Node> {
+    fn parse_range(&mut self) -> ParseResult<Node> {
         let scope = self.variables.len();
-        let pipeline = self.pipeline("range", TokenKind::RightDelim)?;
+        let pipeline = self.parse_pipeline("range", TokenKind::RightDelim)?;
         self.range_depth += 1;
-        let (body, terminator) = self.list()?;
+        let (body, terminator) = self.parse_list()?;
         self.range_depth -= 1;
         let otherwise = if terminator == Terminator::Else {
-            self.last_else()?
+            self.parse_final_else()?
         } else {
-            List::new()
+            NodeList::new()
         };
         self.variables.truncate(scope);
         Ok(Node::Range(Range {
@@ -388,14 +392,14 @@ impl<'s> Parser<'s> {
         }))
     }
 
-    fn template(&mut self) -> ParseResult<Node> {
+    fn parse_template_call(&mut self) -> ParseResult<Node> {
         let start = self.peek_non_space().start;
-        let name = self.template_name("template clause")?;
+        let name = self.parse_template_name("template clause")?;
         let pipeline = if self.peek_non_space().kind == TokenKind::RightDelim {
             self.next();
             None
         } else {
-            Some(self.pipeline("template clause", TokenKind::RightDelim)?)
+            Some(self.parse_pipeline("template clause", TokenKind::RightDelim)?)
         };
         Ok(Node::Template(TemplateCall {
             name,
@@ -404,13 +408,13 @@ impl<'s> Parser<'s> {
         }))
     }
 
-    fn block(&mut self) -> ParseResult<Node> {
+    fn parse_block(&mut self) -> ParseResult<Node> {
         let start = self.peek_non_space().start;
-        let name = self.template_name("block clause")?;
-        let pipeline: Pipeline = self.pipeline("block clause", TokenKind::RightDelim)?;
+        let name = self.parse_template_name("block clause")?;
+        let pipeline: Pipeline = self.parse_pipeline("block clause", TokenKind::RightDelim)?;
         let span = self.span_from(start);
-        let list = self.separate_body("block clause")?;
-        self.add(&name, list)?;
+        let list = self.parse_template_body("block clause")?;
+        self.add_template(&name, list)?;
         Ok(Node::Template(TemplateCall {
             name,
             pipeline: Some(pipeline),
@@ -426,7 +430,7 @@ pub(crate) fn line_of(source: &str, offset: u32) -> u32 {
 }
 
 /// Returns the first 20 characters, as Go shortens quoted source.
-pub(crate) fn shorten(text: &str) -> String {
+pub(crate) fn shorten_for_error(text: &str) -> String {
     match text.char_indices().nth(20) {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text.to_owned(),

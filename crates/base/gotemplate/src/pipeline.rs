@@ -5,14 +5,18 @@ use crate::ast::{Command, Expression, Operand, Pipeline, Span};
 use crate::builtins;
 use crate::lexer::{Token, TokenKind};
 use crate::literal;
-use crate::parser::{ParseResult, Parser, VARIABLES_MAX};
+use crate::parser::{ParseResult, Parser, VARIABLES_IN_SCOPE_MAX};
 
 impl Parser<'_> {
     /// Parses a pipeline up to and including the token `end`. The variables that it declares stay
     /// in scope.
-    pub(crate) fn pipeline(&mut self, context: &str, end: TokenKind) -> ParseResult<Pipeline> {
+    pub(crate) fn parse_pipeline(
+        &mut self,
+        context: &str,
+        end: TokenKind,
+    ) -> ParseResult<Pipeline> {
         let start = self.peek_non_space().start;
-        let (variables, assigns) = self.variables_of_pipeline(context)?;
+        let (variables, assigns) = self.parse_pipeline_variables(context)?;
         let mut commands = Vec::new();
         loop {
             let before = self.position();
@@ -31,19 +35,19 @@ impl Parser<'_> {
                 | TokenKind::RawString
                 | TokenKind::Variable => {
                     self.rewind(before);
-                    commands.push(self.command()?);
+                    commands.push(self.parse_command()?);
                 }
-                _ => return Err(self.unexpected(token, context)),
+                _ => return Err(self.unexpected_token_error(token, context)),
             }
         }
         let Some(end) = commands.last().map(|last: &Command| last.span.end) else {
-            return Err(self.failure(format!("missing value for {context}")));
+            return Err(self.syntax_error(format!("missing value for {context}")));
         };
         for (stage, command) in commands.iter().enumerate().skip(1) {
             if is_not_executable(command) {
                 let stage = stage + 1;
                 return Err(
-                    self.failure(format!("non executable command in pipeline stage {stage}"))
+                    self.syntax_error(format!("non executable command in pipeline stage {stage}"))
                 );
             }
         }
@@ -56,7 +60,7 @@ impl Parser<'_> {
     }
 
     /// Parses `$x :=`, `$x =` and, in a range, `$k, $v :=`.
-    fn variables_of_pipeline(&mut self, context: &str) -> ParseResult<(Vec<String>, bool)> {
+    fn parse_pipeline_variables(&mut self, context: &str) -> ParseResult<(Vec<String>, bool)> {
         let mut variables = Vec::new();
         loop {
             let before = self.position();
@@ -68,19 +72,21 @@ impl Parser<'_> {
             let next = self.next_non_space();
             match next.kind {
                 TokenKind::Assign | TokenKind::Declare => {
-                    self.declare(token, &mut variables)?;
+                    self.declare_variable(token, &mut variables)?;
                     return Ok((variables, next.kind == TokenKind::Assign));
                 }
                 TokenKind::Comma => {
-                    self.declare(token, &mut variables)?;
+                    self.declare_variable(token, &mut variables)?;
                     if context != "range" || variables.len() > 1 {
-                        return Err(self.failure(format!("too many declarations in {context}")));
+                        return Err(
+                            self.syntax_error(format!("too many declarations in {context}"))
+                        );
                     }
                     if !matches!(
                         self.peek_non_space().kind,
                         TokenKind::Variable | TokenKind::RightDelim | TokenKind::RightParen
                     ) {
-                        return Err(self.failure("range can only initialize variables"));
+                        return Err(self.syntax_error("range can only initialize variables"));
                     }
                 }
                 _ => {
@@ -91,9 +97,11 @@ impl Parser<'_> {
         }
     }
 
-    fn declare(&mut self, token: Token, variables: &mut Vec<String>) -> ParseResult<()> {
-        if self.variables.len() >= VARIABLES_MAX {
-            return Err(self.failure(format!("more than {VARIABLES_MAX} variables in scope")));
+    fn declare_variable(&mut self, token: Token, variables: &mut Vec<String>) -> ParseResult<()> {
+        if self.variables.len() >= VARIABLES_IN_SCOPE_MAX {
+            return Err(self.syntax_error(format!(
+                "more than {VARIABLES_IN_SCOPE_MAX} variables in scope"
+            )));
         }
         let name = self.text(token).to_owned();
         variables.push(name.clone());
@@ -103,12 +111,12 @@ impl Parser<'_> {
 
     /// Parses operands separated by white space, up to the end of the pipeline or including a
     /// following `|`.
-    fn command(&mut self) -> ParseResult<Command> {
+    fn parse_command(&mut self) -> ParseResult<Command> {
         let start = self.peek_non_space().start;
         let mut operands: Vec<Operand> = Vec::new();
         loop {
             self.skip_space();
-            if let Some(operand) = self.operand()? {
+            if let Some(operand) = self.parse_operand()? {
                 operands.push(operand);
             }
             let before = self.position();
@@ -117,12 +125,12 @@ impl Parser<'_> {
                 TokenKind::Space => continue,
                 TokenKind::RightDelim | TokenKind::RightParen => self.rewind(before),
                 TokenKind::Pipe => {}
-                _ => return Err(self.unexpected(token, "operand")),
+                _ => return Err(self.unexpected_token_error(token, "operand")),
             }
             break;
         }
         let Some(last) = operands.last() else {
-            return Err(self.failure("empty command"));
+            return Err(self.syntax_error("empty command"));
         };
         let span = Span {
             start,
@@ -132,9 +140,9 @@ impl Parser<'_> {
     }
 
     /// Parses a term and the fields that follow it.
-    fn operand(&mut self) -> ParseResult<Option<Operand>> {
+    fn parse_operand(&mut self) -> ParseResult<Option<Operand>> {
         let start = self.peek_non_space().start;
-        let Some(expression) = self.term()? else {
+        let Some(expression) = self.parse_term()? else {
             return Ok(None);
         };
         let span = self.span_from(start);
@@ -163,7 +171,7 @@ impl Parser<'_> {
             | Expression::Dot
             | Expression::Nil
             | Expression::Number(_)
-            | Expression::String(_) => return Err(self.failure("unexpected . after term")),
+            | Expression::String(_) => return Err(self.syntax_error("unexpected . after term")),
         };
         Ok(Some(Operand {
             expression,
@@ -171,42 +179,42 @@ impl Parser<'_> {
         }))
     }
 
-    fn term(&mut self) -> ParseResult<Option<Expression>> {
+    fn parse_term(&mut self) -> ParseResult<Option<Expression>> {
         let before = self.position();
         let token = self.next_non_space();
         let text = self.text(token);
         let expression = match token.kind {
             TokenKind::Bool => Expression::Bool(text == "true"),
             TokenKind::Char => Expression::Number(
-                literal::character(text).map_err(|message| self.failure(message))?,
+                literal::parse_char_constant(text).map_err(|message| self.syntax_error(message))?,
             ),
             TokenKind::Dot => Expression::Dot,
             TokenKind::Field => Expression::Field(vec![text[1..].to_owned()]),
             TokenKind::Identifier => {
                 if !self.functions.contains(&text) && builtins::arity(text).is_none() {
-                    return Err(self.failure(format!("function {text:?} not defined")));
+                    return Err(self.syntax_error(format!("function {text:?} not defined")));
                 }
                 Expression::Function(text.to_owned())
             }
             TokenKind::LeftParen => {
-                let pipeline = self.nested(|parser| {
-                    parser.pipeline("parenthesized pipeline", TokenKind::RightParen)
+                let pipeline = self.parse_nested(|parser| {
+                    parser.parse_pipeline("parenthesized pipeline", TokenKind::RightParen)
                 })?;
                 Expression::Pipeline(Box::new(pipeline))
             }
             TokenKind::Nil => Expression::Nil,
-            TokenKind::Number => {
-                Expression::Number(literal::number(text).map_err(|message| self.failure(message))?)
-            }
+            TokenKind::Number => Expression::Number(
+                literal::parse_number(text).map_err(|message| self.syntax_error(message))?,
+            ),
             TokenKind::QuotedString => Expression::String(
-                literal::quoted(text)
-                    .map_err(|message| self.failure(message))?
+                literal::parse_quoted_string(text)
+                    .map_err(|message| self.syntax_error(message))?
                     .into(),
             ),
-            TokenKind::RawString => Expression::String(literal::raw(text).into()),
+            TokenKind::RawString => Expression::String(literal::parse_raw_string(text).into()),
             TokenKind::Variable => {
                 if !self.variables.iter().any(|declared| declared == text) {
-                    return Err(self.failure(format!("undefined variable {text:?}")));
+                    return Err(self.syntax_error(format!("undefined variable {text:?}")));
                 }
                 Expression::Variable(text.to_owned(), Vec::new())
             }

@@ -10,7 +10,7 @@ use crate::output::Output;
 use crate::value::Value;
 
 /// Go's limit on widths and precisions.
-const NUMBER_MAX: usize = 1_000_000;
+const WIDTH_OR_PRECISION_MAX: usize = 1_000_000;
 
 /// Formats the value as Go's `fmt.Print` does; nil is `<nil>`. There is no size limit: this is for
 /// errors and for objects that print their fields.
@@ -53,7 +53,7 @@ pub(crate) fn println(arguments: &[Value], output: &mut Output) {
 
 /// `fmt.Sprintf`.
 pub(crate) fn printf(format: &str, arguments: &[Value], output: &mut Output) {
-    let mut printer = Printer {
+    let mut printer = PrintfState {
         format,
         position: 0,
         arguments,
@@ -64,16 +64,16 @@ pub(crate) fn printf(format: &str, arguments: &[Value], output: &mut Output) {
     while let Some(percent) = format[printer.position..].find('%') {
         output.push_str(&format[printer.position..printer.position + percent]);
         printer.position += percent + 1;
-        printer.directive(output);
+        printer.write_directive(output);
         if output.overflowed() {
             return;
         }
     }
     output.push_str(&format[printer.position..]);
-    printer.extra(output);
+    printer.write_extra_arguments(output);
 }
 
-struct Printer<'a> {
+struct PrintfState<'a> {
     format: &'a str,
     position: usize,
     arguments: &'a [Value],
@@ -85,20 +85,20 @@ struct Printer<'a> {
     good_index: bool,
 }
 
-impl Printer<'_> {
+impl PrintfState<'_> {
     fn peek(&self) -> Option<u8> {
         self.format.as_bytes().get(self.position).copied()
     }
 
     /// Formats one directive, starting after its percent sign.
-    fn directive(&mut self, output: &mut Output) {
+    fn write_directive(&mut self, output: &mut Output) {
         let mut spec = FormatSpec::for_verb('v');
         self.good_index = true;
-        self.flags(&mut spec);
-        let mut after_index = self.index();
+        self.parse_flags(&mut spec);
+        let mut after_index = self.parse_argument_index();
         if self.peek() == Some(b'*') {
             self.position += 1;
-            match self.star() {
+            match self.take_width_argument() {
                 Some(width) => {
                     spec.minus |= width < 0;
                     spec.width = Some(width.unsigned_abs() as usize);
@@ -107,7 +107,7 @@ impl Printer<'_> {
             }
             after_index = false;
         } else {
-            spec.width = self.number();
+            spec.width = self.parse_width();
             if after_index && spec.width.is_some() {
                 self.good_index = false;
             }
@@ -117,27 +117,27 @@ impl Printer<'_> {
             if after_index {
                 self.good_index = false;
             }
-            after_index = self.index();
+            after_index = self.parse_argument_index();
             if self.peek() == Some(b'*') {
                 self.position += 1;
                 spec.precision = self
-                    .star()
+                    .take_width_argument()
                     .and_then(|precision| usize::try_from(precision).ok());
                 if spec.precision.is_none() {
                     output.push_str("%!(BADPREC)");
                 }
                 after_index = false;
             } else {
-                spec.precision = Some(self.number().unwrap_or(0));
+                spec.precision = Some(self.parse_width().unwrap_or(0));
             }
         }
         if !after_index {
-            self.index();
+            self.parse_argument_index();
         }
-        self.verb(spec, output);
+        self.write_verb(spec, output);
     }
 
-    fn flags(&mut self, spec: &mut FormatSpec) {
+    fn parse_flags(&mut self, spec: &mut FormatSpec) {
         loop {
             match self.peek() {
                 Some(b'#') => spec.sharp = true,
@@ -151,7 +151,7 @@ impl Printer<'_> {
         }
     }
 
-    fn verb(&mut self, mut spec: FormatSpec, output: &mut Output) {
+    fn write_verb(&mut self, mut spec: FormatSpec, output: &mut Output) {
         let Some(verb) = self.format[self.position..].chars().next() else {
             output.push_str("%!(NOVERB)");
             return;
@@ -171,14 +171,14 @@ impl Printer<'_> {
     }
 
     /// Parses a width or precision. One that is too large ends the format string, as in Go.
-    fn number(&mut self) -> Option<usize> {
+    fn parse_width(&mut self) -> Option<usize> {
         let rest = &self.format[self.position..];
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
         if digits == 0 {
             return None;
         }
         match rest[..digits].parse() {
-            Ok(number) if number <= NUMBER_MAX => {
+            Ok(number) if number <= WIDTH_OR_PRECISION_MAX => {
                 self.position += digits;
                 Some(number)
             }
@@ -190,16 +190,16 @@ impl Printer<'_> {
     }
 
     /// Takes a width or precision from the arguments.
-    fn star(&mut self) -> Option<i64> {
+    fn take_width_argument(&mut self) -> Option<i64> {
         let argument = self.arguments.get(self.next)?;
         self.next += 1;
         argument
             .as_int()
-            .filter(|number| number.unsigned_abs() <= NUMBER_MAX as u64)
+            .filter(|number| number.unsigned_abs() <= WIDTH_OR_PRECISION_MAX as u64)
     }
 
     /// Parses `[n]`, which selects the next argument. Returns whether it was present.
-    fn index(&mut self) -> bool {
+    fn parse_argument_index(&mut self) -> bool {
         if self.peek() != Some(b'[') {
             return false;
         }
@@ -218,7 +218,7 @@ impl Printer<'_> {
         true
     }
 
-    fn extra(&self, output: &mut Output) {
+    fn write_extra_arguments(&self, output: &mut Output) {
         if self.reordered || self.next >= self.arguments.len() {
             return;
         }

@@ -10,8 +10,8 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 
-pub(crate) const SECOND: i64 = 1_000_000_000;
-const MONTHS: [&str; 12] = [
+pub(crate) const NANOS_PER_SECOND: i64 = 1_000_000_000;
+const MONTH_NAMES: [&str; 12] = [
     "January",
     "February",
     "March",
@@ -25,7 +25,7 @@ const MONTHS: [&str; 12] = [
     "November",
     "December",
 ];
-const WEEKDAYS: [&str; 7] = [
+const WEEKDAY_NAMES: [&str; 7] = [
     "Sunday",
     "Monday",
     "Tuesday",
@@ -57,20 +57,20 @@ impl Time {
         self.offset.seconds()
     }
 
-    pub(crate) fn civil(self) -> DateTime {
+    pub(crate) fn civil_datetime(self) -> DateTime {
         self.offset.to_datetime(self.timestamp)
     }
 
     pub(crate) fn month_name(self) -> &'static str {
-        MONTHS[self.civil().month() as usize - 1]
+        MONTH_NAMES[self.civil_datetime().month() as usize - 1]
     }
 
     pub(crate) fn weekday(self) -> i64 {
-        i64::from(self.civil().weekday().to_sunday_zero_offset())
+        i64::from(self.civil_datetime().weekday().to_sunday_zero_offset())
     }
 
     pub(crate) fn weekday_name(self) -> &'static str {
-        WEEKDAYS[self.weekday() as usize]
+        WEEKDAY_NAMES[self.weekday() as usize]
     }
 }
 
@@ -85,7 +85,7 @@ impl Duration {
     }
 
     /// Returns the nearest duration that Go can hold.
-    pub fn saturating(nanoseconds: i128) -> Self {
+    pub fn from_nanos_saturating(nanoseconds: i128) -> Self {
         Self(nanoseconds.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
     }
 
@@ -103,7 +103,7 @@ impl Duration {
         let (value, to) = (i128::from(self.0), i128::from(to.0));
         let rest = value % to;
         let down = value - rest;
-        Self::saturating(if rest.abs() * 2 < to {
+        Self::from_nanos_saturating(if rest.abs() * 2 < to {
             down
         } else {
             down + to * rest.signum()
@@ -116,16 +116,16 @@ impl fmt::Display for Duration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let sign = if self.0 < 0 { "-" } else { "" };
         let nanoseconds = self.0.unsigned_abs();
-        let second = SECOND.unsigned_abs();
+        let second = NANOS_PER_SECOND.unsigned_abs();
         if nanoseconds < second {
             return match nanoseconds {
                 0 => f.write_str("0s"),
                 1..1_000 => write!(f, "{sign}{nanoseconds}ns"),
-                1_000..1_000_000 => write!(f, "{sign}{}µs", decimal(nanoseconds, 3)),
-                _ => write!(f, "{sign}{}ms", decimal(nanoseconds, 6)),
+                1_000..1_000_000 => write!(f, "{sign}{}µs", format_scaled_decimal(nanoseconds, 3)),
+                _ => write!(f, "{sign}{}ms", format_scaled_decimal(nanoseconds, 6)),
             };
         }
-        let seconds = decimal(nanoseconds % (60 * second), 9);
+        let seconds = format_scaled_decimal(nanoseconds % (60 * second), 9);
         let minutes = nanoseconds / (60 * second);
         match (minutes / 60, minutes % 60) {
             (0, 0) => write!(f, "{sign}{seconds}s"),
@@ -136,7 +136,7 @@ impl fmt::Display for Duration {
 }
 
 /// Returns `number` divided by ten to the power of `digits`, without trailing zeros.
-fn decimal(number: u64, digits: usize) -> String {
+fn format_scaled_decimal(number: u64, digits: usize) -> String {
     let scale = 10_u64.pow(digits as u32);
     let text = format!("{}.{:0digits$}", number / scale, number % scale);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()

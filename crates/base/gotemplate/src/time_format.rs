@@ -16,43 +16,51 @@ impl fmt::Display for Time {
 }
 
 /// An element of a layout, and the text that it stands for.
-type Element = (&'static str, fn(Time) -> String);
+type LayoutElement = (&'static str, fn(Time) -> String);
 
 /// All elements but fractions. Longer ones precede their own prefixes.
-const ELEMENTS: [Element; 34] = [
+const LAYOUT_ELEMENTS: [LayoutElement; 34] = [
     ("January", |time| time.month_name().to_owned()),
     ("Jan", |time| format!("{:.3}", time.month_name())),
     ("Monday", |time| time.weekday_name().to_owned()),
     ("Mon", |time| format!("{:.3}", time.weekday_name())),
     // A zone without a name is written as its offset.
     ("MST", |time| utc_or_offset("UTC", time, 2, "")),
-    ("002", |time| format!("{:03}", time.civil().day_of_year())),
-    ("01", |time| format!("{:02}", time.civil().month())),
-    ("02", |time| format!("{:02}", time.civil().day())),
-    ("03", |time| format!("{:02}", hour12(time))),
-    ("04", |time| format!("{:02}", time.civil().minute())),
-    ("05", |time| format!("{:02}", time.civil().second())),
-    ("06", |time| {
-        format!("{:02}", time.civil().year().rem_euclid(100))
+    ("002", |time| {
+        format!("{:03}", time.civil_datetime().day_of_year())
     }),
-    ("15", |time| format!("{:02}", time.civil().hour())),
-    ("1", |time| time.civil().month().to_string()),
-    ("2006", year),
-    ("2", |time| time.civil().day().to_string()),
-    ("__2", |time| format!("{:3}", time.civil().day_of_year())),
+    ("01", |time| format!("{:02}", time.civil_datetime().month())),
+    ("02", |time| format!("{:02}", time.civil_datetime().day())),
+    ("03", |time| format!("{:02}", hour12(time))),
+    ("04", |time| {
+        format!("{:02}", time.civil_datetime().minute())
+    }),
+    ("05", |time| {
+        format!("{:02}", time.civil_datetime().second())
+    }),
+    ("06", |time| {
+        format!("{:02}", time.civil_datetime().year().rem_euclid(100))
+    }),
+    ("15", |time| format!("{:02}", time.civil_datetime().hour())),
+    ("1", |time| time.civil_datetime().month().to_string()),
+    ("2006", format_year),
+    ("2", |time| time.civil_datetime().day().to_string()),
+    ("__2", |time| {
+        format!("{:3}", time.civil_datetime().day_of_year())
+    }),
     // The underscore is literal text here: the year follows it.
-    ("_2006", |time| format!("_{}", year(time))),
-    ("_2", |time| format!("{:2}", time.civil().day())),
+    ("_2006", |time| format!("_{}", format_year(time))),
+    ("_2", |time| format!("{:2}", time.civil_datetime().day())),
     ("3", |time| hour12(time).to_string()),
-    ("4", |time| time.civil().minute().to_string()),
-    ("5", |time| time.civil().second().to_string()),
-    ("PM", |time| half_of_day(time).to_owned()),
-    ("pm", |time| half_of_day(time).to_ascii_lowercase()),
-    ("-070000", |time| offset(time, 3, "")),
-    ("-07:00:00", |time| offset(time, 3, ":")),
-    ("-0700", |time| offset(time, 2, "")),
-    ("-07:00", |time| offset(time, 2, ":")),
-    ("-07", |time| offset(time, 1, "")),
+    ("4", |time| time.civil_datetime().minute().to_string()),
+    ("5", |time| time.civil_datetime().second().to_string()),
+    ("PM", |time| am_or_pm(time).to_owned()),
+    ("pm", |time| am_or_pm(time).to_ascii_lowercase()),
+    ("-070000", |time| format_utc_offset(time, 3, "")),
+    ("-07:00:00", |time| format_utc_offset(time, 3, ":")),
+    ("-0700", |time| format_utc_offset(time, 2, "")),
+    ("-07:00", |time| format_utc_offset(time, 2, ":")),
+    ("-07", |time| format_utc_offset(time, 1, "")),
     ("Z070000", |time| utc_or_offset("Z", time, 3, "")),
     ("Z07:00:00", |time| utc_or_offset("Z", time, 3, ":")),
     ("Z0700", |time| utc_or_offset("Z", time, 2, "")),
@@ -65,7 +73,9 @@ pub(crate) fn format(time: Time, layout: &str) -> String {
     let mut text = String::with_capacity(layout.len() + 8);
     let mut rest = layout;
     while let Some(first) = rest.chars().next() {
-        if let Some((formatted, after)) = element(time, rest).or_else(|| fraction(time, rest)) {
+        if let Some((formatted, after)) =
+            format_element(time, rest).or_else(|| format_fraction(time, rest))
+        {
             text.push_str(&formatted);
             rest = after;
         } else {
@@ -77,8 +87,10 @@ pub(crate) fn format(time: Time, layout: &str) -> String {
 }
 
 /// Returns the text for the element at the start of `layout`, and the layout after it.
-fn element(time: Time, layout: &str) -> Option<(String, &str)> {
-    let (name, show) = ELEMENTS.iter().find(|(name, _)| layout.starts_with(name))?;
+fn format_element(time: Time, layout: &str) -> Option<(String, &str)> {
+    let (name, show) = LAYOUT_ELEMENTS
+        .iter()
+        .find(|(name, _)| layout.starts_with(name))?;
     let after = &layout[name.len()..];
     // Ignore a longer word that starts with the name of a month or a day, such as "Janus".
     if matches!(*name, "Jan" | "Mon") && after.starts_with(|c: char| c.is_ascii_lowercase()) {
@@ -87,9 +99,9 @@ fn element(time: Time, layout: &str) -> Option<(String, &str)> {
     Some((show(time), after))
 }
 
-/// Like [`element`], for fractional seconds: a point or comma followed by only zeros or only nines,
-/// with no other digit after them. Nines drop trailing zeros.
-fn fraction(time: Time, layout: &str) -> Option<(String, &str)> {
+/// Like [`format_element`], for fractional seconds: a point or comma followed by only zeros or only
+/// nines, with no other digit after them. Nines drop trailing zeros.
+fn format_fraction(time: Time, layout: &str) -> Option<(String, &str)> {
     let digits = layout.strip_prefix(['.', ','])?;
     let digit = digits.chars().next().filter(|c| matches!(c, '0' | '9'))?;
     let after = digits.trim_start_matches(digit);
@@ -97,7 +109,7 @@ fn fraction(time: Time, layout: &str) -> Option<(String, &str)> {
         return None;
     }
     // Go supports nine digits and truncates longer layouts.
-    let all = format!("{:09}", time.civil().subsec_nanosecond());
+    let all = format!("{:09}", time.civil_datetime().subsec_nanosecond());
     let mut decimals = &all[..(digits.len() - after.len()).min(9)];
     if digit == '9' {
         decimals = decimals.trim_end_matches('0');
@@ -110,18 +122,18 @@ fn fraction(time: Time, layout: &str) -> Option<(String, &str)> {
     Some((format!("{separator}{decimals}"), after))
 }
 
-fn year(time: Time) -> String {
-    let year = time.civil().year();
+fn format_year(time: Time) -> String {
+    let year = time.civil_datetime().year();
     let sign = if year < 0 { "-" } else { "" };
     format!("{sign}{:04}", year.unsigned_abs())
 }
 
 fn hour12(time: Time) -> i8 {
-    (time.civil().hour() + 11) % 12 + 1
+    (time.civil_datetime().hour() + 11) % 12 + 1
 }
 
-fn half_of_day(time: Time) -> &'static str {
-    if time.civil().hour() >= 12 {
+fn am_or_pm(time: Time) -> &'static str {
+    if time.civil_datetime().hour() >= 12 {
         "PM"
     } else {
         "AM"
@@ -129,7 +141,7 @@ fn half_of_day(time: Time) -> &'static str {
 }
 
 /// The sign of the offset, and the first `count` of its hours, minutes and seconds.
-fn offset(time: Time, count: usize, separator: &str) -> String {
+fn format_utc_offset(time: Time, count: usize, separator: &str) -> String {
     let sign = if time.offset_seconds() < 0 { '-' } else { '+' };
     let seconds = time.offset_seconds().unsigned_abs();
     let fields = [seconds / 3600, seconds / 60 % 60, seconds % 60];
@@ -140,7 +152,7 @@ fn offset(time: Time, count: usize, separator: &str) -> String {
 fn utc_or_offset(utc: &str, time: Time, count: usize, separator: &str) -> String {
     match time.offset_seconds() {
         0 => utc.to_owned(),
-        _ => offset(time, count, separator),
+        _ => format_utc_offset(time, count, separator),
     }
 }
 

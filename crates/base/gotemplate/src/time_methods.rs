@@ -2,17 +2,17 @@
 
 use jiff::SignedDuration;
 
-use crate::time::{Duration, SECOND, Time};
+use crate::time::{Duration, NANOS_PER_SECOND, Time};
 use crate::time_format;
 use crate::value::{NamedInt, Value};
 
 /// Go's zero time, the start of the year 1, in Unix seconds.
-const YEAR_ONE_SECONDS: i128 = -62_135_596_800;
+const GO_ZERO_TIME_UNIX_SECONDS: i128 = -62_135_596_800;
 
 impl Time {
     /// Calls a method of `time.Time`; `None` if it does not exist.
     pub(crate) fn call(self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
-        if let Some(value) = self.nullary(method) {
+        if let Some(value) = self.call_without_arguments(method) {
             return Some(expect_no_arguments(method, arguments).map(|()| value));
         }
         let order = || {
@@ -31,7 +31,7 @@ impl Time {
             })
             .map(|layout| time_format::format(self, &layout).into()),
             "Sub" => single_argument(method, arguments, as_time).map(|other| {
-                Value::Duration(Duration::saturating(
+                Value::Duration(Duration::from_nanos_saturating(
                     self.timestamp.as_nanosecond() - other.timestamp.as_nanosecond(),
                 ))
             }),
@@ -40,8 +40,8 @@ impl Time {
         Some(result)
     }
 
-    fn nullary(self, method: &str) -> Option<Value> {
-        let civil = self.civil();
+    fn call_without_arguments(self, method: &str) -> Option<Value> {
+        let civil = self.civil_datetime();
         let nanosecond = self.timestamp.as_nanosecond();
         let int = |number: i64| Some(Value::Int(number));
         let named = |type_name: &'static str, number: i64, name: &'static str| {
@@ -61,13 +61,15 @@ impl Time {
             "Nanosecond" => int(civil.subsec_nanosecond().into()),
             "YearDay" => int(civil.date().day_of_year().into()),
             "Weekday" => named("time.Weekday", self.weekday(), self.weekday_name()),
-            "Unix" => Some(Value::Int64(floor(nanosecond, SECOND))),
-            "UnixMilli" => Some(Value::Int64(floor(nanosecond, 1_000_000))),
-            "UnixMicro" => Some(Value::Int64(floor(nanosecond, 1_000))),
+            "Unix" => Some(Value::Int64(floor_to_unit(nanosecond, NANOS_PER_SECOND))),
+            "UnixMilli" => Some(Value::Int64(floor_to_unit(nanosecond, 1_000_000))),
+            "UnixMicro" => Some(Value::Int64(floor_to_unit(nanosecond, 1_000))),
             // Go's result is undefined for years that do not fit; here it is the nearest valid
             // value.
-            "UnixNano" => Some(Value::Int64(Duration::saturating(nanosecond).0)),
-            "IsZero" => Some((nanosecond == YEAR_ONE_SECONDS * i128::from(SECOND)).into()),
+            "UnixNano" => Some(Value::Int64(Duration::from_nanos_saturating(nanosecond).0)),
+            "IsZero" => Some(
+                (nanosecond == GO_ZERO_TIME_UNIX_SECONDS * i128::from(NANOS_PER_SECOND)).into(),
+            ),
             "Local" | "UTC" => Some(Self::utc(self.timestamp).into()),
             "String" => Some(self.to_string().into()),
             _ => None,
@@ -97,7 +99,7 @@ impl Time {
                 .then_some(number)
                 .ok_or_else(out_of_range)
         };
-        let civil = self.civil();
+        let civil = self.civil_datetime();
         // As in Go, a day past the end of its month continues into the next month.
         let month = i64::from(civil.month()) - 1 + number(months)?;
         let year = i64::from(civil.year()) + number(years)? + month.div_euclid(12);
@@ -122,9 +124,9 @@ impl Duration {
     /// Calls a method of `time.Duration`; `None` if it does not exist.
     pub(crate) fn call(self, method: &str, arguments: &[Value]) -> Option<Result<Value, String>> {
         let value = match method {
-            "Hours" => Value::Float(self.in_units(3600 * SECOND)),
-            "Minutes" => Value::Float(self.in_units(60 * SECOND)),
-            "Seconds" => Value::Float(self.in_units(SECOND)),
+            "Hours" => Value::Float(self.in_units(3600 * NANOS_PER_SECOND)),
+            "Minutes" => Value::Float(self.in_units(60 * NANOS_PER_SECOND)),
+            "Seconds" => Value::Float(self.in_units(NANOS_PER_SECOND)),
             "Milliseconds" => Value::Int64(self.0 / 1_000_000),
             "Microseconds" => Value::Int64(self.0 / 1_000),
             "Nanoseconds" => Value::Int64(self.0),
@@ -148,8 +150,8 @@ impl Duration {
     }
 }
 
-fn floor(nanosecond: i128, unit: i64) -> i64 {
-    Duration::saturating(nanosecond.div_euclid(unit.into())).0
+fn floor_to_unit(nanosecond: i128, unit: i64) -> i64 {
+    Duration::from_nanos_saturating(nanosecond.div_euclid(unit.into())).0
 }
 
 /// Checks that `method` has no arguments.
@@ -223,9 +225,9 @@ mod tests {
             (1_100, "1.1µs"),
             (2_200_000, "2.2ms"),
             (3_300_000_000, "3.3s"),
-            (245 * SECOND, "4m5s"),
+            (245 * NANOS_PER_SECOND, "4m5s"),
             (245_001_000_000, "4m5.001s"),
-            (-3_605 * SECOND, "-1h0m5s"),
+            (-3_605 * NANOS_PER_SECOND, "-1h0m5s"),
             (i64::MAX, "2562047h47m16.854775807s"),
             (i64::MIN, "-2562047h47m16.854775808s"),
         ] {
@@ -252,7 +254,7 @@ mod tests {
         assert_eq!(call(late, "Sub", &[early.into()]), "25h0m0s");
         assert_eq!(call(early, "Before", &[late.into()]), "true");
         assert_eq!(call(early, "Compare", &[late.into()]), "-1");
-        let second = call(early, "Add", &[Value::Int(SECOND)]);
+        let second = call(early, "Add", &[Value::Int(NANOS_PER_SECOND)]);
         assert_eq!(second, "2026-01-31 00:00:01 +0000 UTC");
         let month = call(early, "AddDate", &[0, 1, 0].map(Value::Int));
         assert_eq!(month, "2026-03-03 00:00:00 +0000 UTC");
@@ -267,10 +269,14 @@ mod tests {
     #[test]
     fn durations_are_rounded_half_away_from_zero() {
         let half = Duration(-1_500_000_000);
-        assert_eq!(half.round(Duration(SECOND)).to_string(), "-2s");
+        assert_eq!(half.round(Duration(NANOS_PER_SECOND)).to_string(), "-2s");
         let positive = Duration(2_500_000_000);
-        assert_eq!(positive.round(Duration(SECOND)).to_string(), "3s");
-        let call = |method: &str| half.call(method, &[Value::Int(SECOND)]).unwrap().unwrap();
+        assert_eq!(positive.round(Duration(NANOS_PER_SECOND)).to_string(), "3s");
+        let call = |method: &str| {
+            half.call(method, &[Value::Int(NANOS_PER_SECOND)])
+                .unwrap()
+                .unwrap()
+        };
         assert_eq!(call("Truncate").to_string(), "-1s");
         let seconds = half.call("Seconds", &[]).unwrap().unwrap();
         assert_eq!(seconds.to_string(), "-1.5");

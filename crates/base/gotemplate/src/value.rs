@@ -200,8 +200,10 @@ impl Value {
             Self::Int64(_) => "int64",
             Self::Float(_) => "float64",
             Self::String(_) => "string",
-            Self::List(items) => return list_type("[]", items.first()),
-            Self::Map(map) => return list_type("map[string]", map.entries.values().next()),
+            Self::List(items) => return collection_type_name("[]", items.first()),
+            Self::Map(map) => {
+                return collection_type_name("map[string]", map.entries.values().next());
+            }
             Self::Object(object) => object.type_name(),
             Self::Time(_) => "time.Time",
             Self::Duration(_) => "time.Duration",
@@ -228,7 +230,7 @@ impl Value {
 
 /// Returns Go's type name for a list or map. Elements have no static type here, so the first one
 /// determines the element type.
-fn list_type<'v>(prefix: &str, first: Option<&'v Value>) -> Cow<'v, str> {
+fn collection_type_name<'v>(prefix: &str, first: Option<&'v Value>) -> Cow<'v, str> {
     let element = first.map_or(Cow::Borrowed("interface {}"), Value::type_name);
     Cow::Owned(format!("{prefix}{element}"))
 }

@@ -8,7 +8,7 @@
 
 mod support;
 
-use gotemplate::{ExecError, Functions, Limit, Map, ParseError, Record, Template, Value};
+use gotemplate::{ExecError, ExecLimit, Functions, Map, ParseError, Record, Template, Value};
 
 /// A template with its output or its error.
 struct Rendered<'a>(&'a str, Result<String, String>);
@@ -174,7 +174,7 @@ fn custom_functions_override_built_in_ones() {
 }
 
 /// Returns the limit that ends the execution, and where.
-fn limit(source: &str) -> (Limit, String) {
+fn limit(source: &str) -> (ExecLimit, String) {
     let template = Template::parse("t", source, &[]).unwrap();
     match template.execute(&Value::Nil, &Functions::new()) {
         Err(ExecError::Limit { limit, location }) => (limit, location),
@@ -193,18 +193,21 @@ fn execution_is_bounded() {
             body,
             r#"{{ end }}{{ template "d" }}"#,
         ];
-        assert_eq!(limit(&recursion.concat()).0, Limit::Depth);
+        assert_eq!(limit(&recursion.concat()).0, ExecLimit::Depth);
     }
     let printing = r#"{{ range 99999 }}{{ printf "%9999d" 1 }}{{ end }}"#;
     let doubling = r#"{{ $x := "xx" }}{{ range 99 }}{{ $x = print $x $x }}{{ end }}"#;
-    assert_eq!([limit(printing).0, limit(doubling).0], [Limit::Output; 2]);
+    assert_eq!(
+        [limit(printing).0, limit(doubling).0],
+        [ExecLimit::Output; 2]
+    );
     // Text counts as steps: each comparison takes 125,000, so an empty loop finds few of them left.
     let comparing =
         r#"{{ $x := printf "%999999d" 1 }}{{ range 79 }}{{ if eq $x $x }}{{ end }}{{ end }}"#;
-    assert_eq!(limit(&comparing.replace("79", "80")).0, Limit::Steps);
+    assert_eq!(limit(&comparing.replace("79", "80")).0, ExecLimit::Steps);
     let (limit, location) =
         limit(&[comparing, "{{ range 9223372036854775807 }}{{ end }}"].concat());
-    assert_eq!(limit, Limit::Steps);
+    assert_eq!(limit, ExecLimit::Steps);
     assert!(location.ends_with("<9223372036854775807>"), "{location}");
 }
 

@@ -23,11 +23,11 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-pub use self::queue::{Stderr, flush};
+pub use self::queue::{QueuedStderr, flush};
 
 /// Installs standard error as the log output of the process. Only the first call has an effect.
 pub fn start(level: Level, format: LogFormat) {
-    start_with(level, format, || Stderr);
+    start_with(level, format, || QueuedStderr);
 }
 
 /// Installs another log output, which receives one line per write, and sends panics to it. Only the
@@ -43,7 +43,7 @@ pub fn start_with(
         })
         .with_writer(output);
     let started = tracing_subscriber::registry()
-        .with(filter(level))
+        .with(level_filter(level))
         .with(lines)
         .try_init();
     match started {
@@ -55,12 +55,12 @@ pub fn start_with(
 /// Adds a line that another process has formatted to the log.
 pub fn write_line(line: &str) {
     // A failure to write the log cannot itself be logged.
-    let _ = std::io::Write::write_all(&mut Stderr, line.as_bytes());
+    let _ = std::io::Write::write_all(&mut QueuedStderr, line.as_bytes());
 }
 
 /// Passes the events of this workspace up to `level`. Libraries log warnings and errors only; their
 /// debug output is of no use to operators.
-fn filter(level: Level) -> FilterFn<impl Fn(&Metadata<'_>) -> bool> {
+fn level_filter(level: Level) -> FilterFn<impl Fn(&Metadata<'_>) -> bool> {
     let is_logged = move |event: &Metadata<'_>| {
         *event.level() <= level
             && (*event.level() <= Level::WARN || event.file().is_some_and(is_workspace_file))
@@ -81,12 +81,12 @@ struct LineFormatter {
 
 /// Fields of one event, with the message separate.
 #[derive(Default)]
-struct Fields {
+struct EventFields {
     message: String,
     rest: Vec<(&'static str, String)>,
 }
 
-impl Visit for Fields {
+impl Visit for EventFields {
     fn record_str(&mut self, field: &Field, value: &str) {
         match field.name() {
             "message" => value.clone_into(&mut self.message),
@@ -110,7 +110,7 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let mut fields = Fields::default();
+        let mut fields = EventFields::default();
         event.record(&mut fields);
         let level = match *event.metadata().level() {
             Level::ERROR => "error",
@@ -131,7 +131,7 @@ where
 
 /// Formats a logfmt line, with the time in milliseconds. Code that logs another timestamp should
 /// format it with [`format_timestamp_millis`] too.
-fn text_line(time: &str, level: &str, fields: &Fields) -> String {
+fn text_line(time: &str, level: &str, fields: &EventFields) -> String {
     let time = format_timestamp_millis(time);
     let mut line = format!("time=\"{time}\" level={level} msg={:?}", fields.message);
     for (name, value) in &fields.rest {
@@ -147,7 +147,7 @@ fn text_line(time: &str, level: &str, fields: &Fields) -> String {
     line
 }
 
-fn json_line(time: &str, level: &str, fields: &Fields) -> String {
+fn json_line(time: &str, level: &str, fields: &EventFields) -> String {
     let rest = fields.rest.iter();
     let rest = rest.map(|(name, value)| (*name, value.as_str()));
     let mut line = String::new();
@@ -156,9 +156,9 @@ fn json_line(time: &str, level: &str, fields: &Fields) -> String {
         .chain(rest)
     {
         line.push(if line.is_empty() { '{' } else { ',' });
-        catalog::json::write_text(&mut line, name);
+        catalog::json::write_json_string(&mut line, name);
         line.push(':');
-        catalog::json::write_text(&mut line, value);
+        catalog::json::write_json_string(&mut line, value);
     }
     line + "}\n"
 }
@@ -167,8 +167,8 @@ fn json_line(time: &str, level: &str, fields: &Fields) -> String {
 mod tests {
     use super::*;
 
-    fn fields() -> Fields {
-        Fields {
+    fn fields() -> EventFields {
+        EventFields {
             message: "joined \"x\"".to_owned(),
             rest: vec![
                 ("peer", "10.0.0.1:7946".to_owned()),

@@ -9,23 +9,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use sys::{lock, process::process_stats::PANICS};
+use sys::{lock, process::process_stats::PANIC_COUNT};
 use tracing::error;
 
 /// Minimum time between two lines, since every request may cause the same panic.
-const LINE_INTERVAL: Duration = Duration::from_secs(1);
+const PANIC_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-static LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+static LAST_PANIC_LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);
 
 pub(super) fn install_hook() {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
-        let total = PANICS.fetch_add(1, Ordering::Relaxed) + 1;
+        let total = PANIC_COUNT.fetch_add(1, Ordering::Relaxed) + 1;
         if thread::current().name() == Some("main") {
             // Print directly: the process would exit before a queued line is written.
             print(panic);
         } else if try_acquire_log_slot(Instant::now()) {
-            log(panic, total);
+            log_panic(panic, total);
         }
     }));
 }
@@ -33,15 +33,15 @@ pub(super) fn install_hook() {
 /// Rate-limits panic logging: returns whether a line may be written now, and if so records the
 /// time.
 fn try_acquire_log_slot(now: Instant) -> bool {
-    let mut logged_at = lock(&LOGGED_AT);
-    let is_due = logged_at.is_none_or(|at| now >= at + LINE_INTERVAL);
+    let mut logged_at = lock(&LAST_PANIC_LOGGED_AT);
+    let is_due = logged_at.is_none_or(|at| now >= at + PANIC_LOG_INTERVAL);
     if is_due {
         *logged_at = Some(now);
     }
     is_due
 }
 
-fn log(panic: &PanicHookInfo<'_>, total: u64) {
+fn log_panic(panic: &PanicHookInfo<'_>, total: u64) {
     let backtrace = Backtrace::capture();
     let is_captured = backtrace.status() == BacktraceStatus::Captured;
     error!(
@@ -75,7 +75,7 @@ mod tests {
                 task.join().unwrap_err();
             }
             crate::flush();
-            return assert_eq!(PANICS.load(Ordering::Relaxed), 100);
+            return assert_eq!(PANIC_COUNT.load(Ordering::Relaxed), 100);
         }
         let mut child = Command::new(env::current_exe().unwrap());
         child.args(["--exact", NAME]).env(IS_CHILD, "1");

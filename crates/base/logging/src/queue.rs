@@ -21,8 +21,8 @@ static QUEUE: Mutex<Queue> = Mutex::new(Queue {
     lines: Vec::new(),
     bytes: 0,
 });
-static CHANGED: Condvar = Condvar::new();
-static HAS_WRITER: LazyLock<bool> = LazyLock::new(|| {
+static QUEUE_CHANGED: Condvar = Condvar::new();
+static HAS_WRITER_THREAD: LazyLock<bool> = LazyLock::new(|| {
     thread::Builder::new()
         .name("log".to_owned())
         .spawn(write_lines)
@@ -37,18 +37,18 @@ struct Queue {
 
 /// Standard error that never blocks. Each write is one line.
 #[derive(Debug)]
-pub struct Stderr;
+pub struct QueuedStderr;
 
-impl Write for Stderr {
+impl Write for QueuedStderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if !*HAS_WRITER {
+        if !*HAS_WRITER_THREAD {
             return io::stderr().write(line);
         }
         let mut queue = lock(&QUEUE);
         if queue.bytes < QUEUED_BYTES_MAX {
             queue.bytes += line.len();
             queue.lines.push(line.to_vec());
-            CHANGED.notify_all();
+            QUEUE_CHANGED.notify_all();
         } else {
             DROPPED_LOG_LINES.fetch_add(1, Ordering::Relaxed);
         }
@@ -62,13 +62,13 @@ impl Write for Stderr {
 
 /// Waits for a moment until the queued lines are written. Call it before the process ends.
 pub fn flush() {
-    drop(CHANGED.wait_timeout_while(lock(&QUEUE), FLUSH_TIMEOUT, |queue| queue.bytes > 0));
+    drop(QUEUE_CHANGED.wait_timeout_while(lock(&QUEUE), FLUSH_TIMEOUT, |queue| queue.bytes > 0));
 }
 
 fn write_lines() {
     let mut reported = 0;
     loop {
-        let queue = CHANGED.wait_while(lock(&QUEUE), |queue| queue.lines.is_empty());
+        let queue = QUEUE_CHANGED.wait_while(lock(&QUEUE), |queue| queue.lines.is_empty());
         let lines = std::mem::take(&mut queue.unwrap_or_else(PoisonError::into_inner).lines);
         for line in lines {
             // If standard error is closed, there is nowhere to report the error.
@@ -83,6 +83,6 @@ fn write_lines() {
             );
             reported = dropped;
         }
-        CHANGED.notify_all();
+        QUEUE_CHANGED.notify_all();
     }
 }

@@ -27,8 +27,9 @@ pub fn verify_ownership(residence: Option<AddressOwnership>, socket: impl AsFd) 
         None => return Ok(()),
         Some(AddressOwnership::Unknown) => "Docker has not confirmed the address of its container",
         Some(AddressOwnership::Known { port, process }) => {
-            let has_port =
-                port.is_none_or(|port| port_at(port.index, port.bridge, socket) == Some(port));
+            let has_port = port.is_none_or(|port| {
+                bridge_port_by_index(port.index, port.bridge, socket) == Some(port)
+            });
             if has_port && process.is_none_or(is_running) {
                 return Ok(());
             }
@@ -71,7 +72,11 @@ pub fn has_lost_address(residence: AddressOwnership) -> bool {
 
 /// Returns the interface with this index, if there is one.
 #[cfg(target_os = "linux")]
-pub(crate) fn port_at(index: u32, bridge: u32, socket: impl AsFd) -> Option<BridgePort> {
+pub(crate) fn bridge_port_by_index(
+    index: u32,
+    bridge: u32,
+    socket: impl AsFd,
+) -> Option<BridgePort> {
     let name = rustix::net::netdevice::index_to_name_inlined(socket, index).ok()?;
     Some(BridgePort::new(index, name.as_str(), bridge))
 }
@@ -92,7 +97,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::interfaces::LOOPBACK;
+    use crate::interfaces::LOOPBACK_INDEX;
 
     fn is_confirmed(residence: Option<AddressOwnership>) -> bool {
         let socket = UnixDatagram::unbound().expect("a socket");
@@ -104,13 +109,17 @@ mod tests {
         let mut child = Command::new("true").spawn().unwrap();
         child.wait().unwrap();
         let (running, ended) = (Some(std::process::id()), Some(child.id()));
-        let present = Some(BridgePort::new(LOOPBACK, "lo", 0));
+        let present = Some(BridgePort::new(LOOPBACK_INDEX, "lo", 0));
         for (port, process, is_there) in [
             (present, running, true),
             (present, None, true),
             (None, running, true),
             (present, ended, false),
-            (Some(BridgePort::new(LOOPBACK, "veth1", 0)), running, false),
+            (
+                Some(BridgePort::new(LOOPBACK_INDEX, "veth1", 0)),
+                running,
+                false,
+            ),
             (Some(BridgePort::new(1 << 30, "lo", 0)), running, false),
         ] {
             let residence = AddressOwnership::Known { port, process };

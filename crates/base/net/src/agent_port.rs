@@ -8,12 +8,12 @@ use std::{
 use catalog::Protocol;
 use problem::Problem;
 
-use super::port_owner::{self, Owner};
+use super::port_owner::{self, PortOwner};
 
 /// The only port that most resolvers can use.
 const DNS_PORT: u16 = 53;
 /// Number of following ports among which a free one is suggested.
-const SUGGESTIONS_MAX: u16 = 20;
+const FREE_PORT_SEARCH_RANGE: u16 = 20;
 
 /// One of the ports on which the agent itself listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub enum AgentPort {
 impl AgentPort {
     /// Returns the problem's `part`, the port's display name, and the environment variables that
     /// set its number and its address.
-    pub fn names(self) -> [&'static str; 4] {
+    pub fn labels_and_env_vars(self) -> [&'static str; 4] {
         match self {
             Self::Gossip => [
                 "gossip",
@@ -43,12 +43,12 @@ impl AgentPort {
 
     /// Explains the system's `error` at opening `address`. Blocks while it searches the processes
     /// of this host for the one that uses the port.
-    pub fn problem(self, address: SocketAddr, error: &io::Error) -> Problem {
-        let [part, name, of_number, of_address] = self.names();
+    pub fn bind_problem(self, address: SocketAddr, error: &io::Error) -> Problem {
+        let [part, name, of_number, of_address] = self.labels_and_env_vars();
         let what = format!("{name} port {address} cannot be opened");
         let problem = Problem::failed(part, what).because(error);
         match error.kind() {
-            io::ErrorKind::AddrInUse => self.in_use_problem(address, self.owner(address)),
+            io::ErrorKind::AddrInUse => self.in_use_problem(address, self.find_owner(address)),
             io::ErrorKind::AddrNotAvailable => problem.fix(format!(
                 "set {of_address} to an address that `ip address` shows"
             )),
@@ -60,14 +60,14 @@ impl AgentPort {
 
     /// Returns the program that keeps the agent from opening `address`. Blocks while it searches
     /// the processes of this host.
-    pub fn owner(self, address: SocketAddr) -> Option<Owner> {
+    pub fn find_owner(self, address: SocketAddr) -> Option<PortOwner> {
         let mut protocols = self.protocols().iter();
-        protocols.find_map(|protocol| port_owner::of(*protocol, address))
+        protocols.find_map(|protocol| port_owner::find_owner(*protocol, address))
     }
 
     /// Explains that another program has the port.
-    pub fn in_use_problem(self, address: SocketAddr, owner: Option<Owner>) -> Problem {
-        let [part, name, of_number, of_address] = self.names();
+    pub fn in_use_problem(self, address: SocketAddr, owner: Option<PortOwner>) -> Problem {
+        let [part, name, of_number, of_address] = self.labels_and_env_vars();
         let owner = owner.map(|owner| owner.to_string());
         let owner = owner.as_deref();
         let owner = owner.unwrap_or("another program, of another user or container");
@@ -110,7 +110,7 @@ impl AgentPort {
     /// Finds a free port to suggest. Skips the next port, as the defaults of xDS and the API are
     /// adjacent.
     fn free_port_after(self, address: SocketAddr) -> Option<SocketAddr> {
-        let ports = (2..SUGGESTIONS_MAX).filter_map(|step| address.port().checked_add(step));
+        let ports = (2..FREE_PORT_SEARCH_RANGE).filter_map(|step| address.port().checked_add(step));
         let mut addresses = ports.map(|port| SocketAddr::new(address.ip(), port));
         addresses.find(|address| self.try_bind(*address).is_ok())
     }
@@ -124,7 +124,8 @@ mod tests {
     fn taken_port_names_its_owner_and_a_free_one() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap();
-        let problem = AgentPort::Api.problem(address, &TcpListener::bind(address).unwrap_err());
+        let problem =
+            AgentPort::Api.bind_problem(address, &TcpListener::bind(address).unwrap_err());
         assert_eq!(problem.what, format!("API port {address} is in use"));
         let owner = format!("(pid {})", std::process::id());
         assert!(cfg!(not(target_os = "linux")) || problem.cause.contains(&owner));
@@ -143,7 +144,8 @@ mod tests {
     #[test]
     fn foreign_address_names_the_variable_of_the_address() {
         let address = "192.0.2.1:7946".parse().unwrap();
-        let problem = AgentPort::Gossip.problem(address, &io::ErrorKind::AddrNotAvailable.into());
+        let problem =
+            AgentPort::Gossip.bind_problem(address, &io::ErrorKind::AddrNotAvailable.into());
         assert!(problem.remedy.starts_with("set SIDECAR_GOSSIP_BIND_IP"));
     }
 }

@@ -15,7 +15,7 @@ use std::{
 };
 
 /// The API's loopback aliases are in 127.168.0.0/16.
-const ALIAS_PREFIX: [u8; 2] = [127, 168];
+const ALIAS_NETWORK_OCTETS: [u8; 2] = [127, 168];
 
 /// The loopback alias through which data planes reach one agent's API.
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +27,7 @@ pub struct ApiAlias {
 
 /// Returns whether `ip` is in the range of the API's loopback aliases.
 pub fn is_api_alias(ip: IpAddr) -> bool {
-    matches!(ip.to_canonical(), IpAddr::V4(ip) if ip.octets().starts_with(&ALIAS_PREFIX))
+    matches!(ip.to_canonical(), IpAddr::V4(ip) if ip.octets().starts_with(&ALIAS_NETWORK_OCTETS))
 }
 
 impl ApiAlias {
@@ -35,7 +35,7 @@ impl ApiAlias {
     /// several agents on one host.
     pub const fn new(bound: SocketAddr, gossip_port: u16) -> Self {
         let [high, low] = gossip_port.to_be_bytes();
-        let ip = Ipv4Addr::new(ALIAS_PREFIX[0], ALIAS_PREFIX[1], high, low);
+        let ip = Ipv4Addr::new(ALIAS_NETWORK_OCTETS[0], ALIAS_NETWORK_OCTETS[1], high, low);
         let address = SocketAddr::new(IpAddr::V4(ip), bound.port());
         Self { bound, address }
     }

@@ -8,9 +8,9 @@
 use std::{net::SocketAddr, os::unix::net::UnixDatagram};
 
 /// Prefix of the socket's name.
-const PREFIX: &str = "sidecar-api-";
+const SOCKET_NAME_PREFIX: &str = "sidecar-api-";
 /// Limit for the kernel's table of Unix sockets, in bytes.
-const TABLE_BYTES_MAX: u64 = 16 << 20;
+const SOCKET_TABLE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of returned addresses.
 const AGENTS_MAX: usize = 16;
 
@@ -19,7 +19,7 @@ const AGENTS_MAX: usize = 16;
 #[cfg(target_os = "linux")]
 pub fn publish(bound: SocketAddr) -> Option<UnixDatagram> {
     use std::os::{linux::net::SocketAddrExt as _, unix::net};
-    let name = net::SocketAddr::from_abstract_name(format!("{PREFIX}{bound}")).ok()?;
+    let name = net::SocketAddr::from_abstract_name(format!("{SOCKET_NAME_PREFIX}{bound}")).ok()?;
     UnixDatagram::bind_addr(&name).ok()
 }
 
@@ -31,23 +31,27 @@ pub fn publish(_bound: SocketAddr) -> Option<UnixDatagram> {
 
 /// Returns the bound API addresses of all agents in this network namespace, sorted; none without
 /// Linux's table.
-pub fn published() -> Vec<SocketAddr> {
+pub fn published_addresses() -> Vec<SocketAddr> {
     use std::io::Read as _;
     let mut table = Vec::new();
     if let Ok(file) = std::fs::File::open("/proc/net/unix") {
         // A truncated table only hides agents.
-        let _ = file.take(TABLE_BYTES_MAX).read_to_end(&mut table);
+        let _ = file.take(SOCKET_TABLE_BYTES_MAX).read_to_end(&mut table);
     }
-    addresses(&String::from_utf8_lossy(&table))
+    parse_api_addresses(&String::from_utf8_lossy(&table))
 }
 
 /// Parses the addresses in the kernel's table. Any user can choose such a name, so addresses of
 /// other hosts are skipped.
-fn addresses(table: &str) -> Vec<SocketAddr> {
+fn parse_api_addresses(table: &str) -> Vec<SocketAddr> {
     let names = table
         .lines()
         .filter_map(|line| line.split_once('@'))
-        .filter_map(|(_, name)| name.strip_prefix(PREFIX)?.parse::<SocketAddr>().ok());
+        .filter_map(|(_, name)| {
+            name.strip_prefix(SOCKET_NAME_PREFIX)?
+                .parse::<SocketAddr>()
+                .ok()
+        });
     let mut addresses: Vec<SocketAddr> = names
         .filter(|address| crate::bind_address::is_present(address.ip()))
         .collect();
@@ -66,9 +70,9 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let bound = listener.local_addr().unwrap();
         let beacon = publish(bound).unwrap();
-        assert!(published().contains(&bound));
+        assert!(published_addresses().contains(&bound));
         drop(beacon);
-        assert!(!published().contains(&bound));
+        assert!(!published_addresses().contains(&bound));
     }
 
     #[test]
@@ -79,6 +83,9 @@ mod tests {
             0000000000000000: 00000002 00000000 00000000 0002 01 3 @sidecar-api-192.0.2.1:7777\n\
             0000000000000000: 00000002 00000000 00000000 0002 01 4 @sidecar-api-here\n\
             0000000000000000: 00000002 00000000 00000000 0002 01 5 /run/docker.sock\n";
-        assert_eq!(addresses(table), ["0.0.0.0:7070".parse().unwrap()]);
+        assert_eq!(
+            parse_api_addresses(table),
+            ["0.0.0.0:7070".parse().unwrap()]
+        );
     }
 }

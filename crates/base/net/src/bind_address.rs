@@ -19,13 +19,13 @@ use tracing::{info, warn};
 use crate::interfaces::interfaces;
 
 /// Interval between checks that the host still has the bind address.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Adds the services' bind address to this host if possible. Returns the address that the data
 /// plane named `plane` should listen on, plus a problem if that is a fallback instead of `wanted`.
 pub fn prepare_for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
-    let place = match ensure(wanted) {
-        Err(problem) => return (loopback(wanted), Some(problem)),
+    let place = match ensure_assigned(wanted) {
+        Err(problem) => return (loopback_of_same_family(wanted), Some(problem)),
         Ok(_) if wanted.is_unspecified() => "all addresses of this host".to_owned(),
         Ok(true) => {
             #[cfg(target_os = "linux")]
@@ -45,7 +45,7 @@ pub fn prepare_for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem
 /// The address is restored even if this agent did not add it, because an earlier agent may have. It
 /// is not restored if it was ever seen on an interface other than loopback, as it may have moved to
 /// another host.
-pub async fn maintain(bind: IpAddr, startup_problem: Option<Problem>) {
+pub async fn keep_assigned(bind: IpAddr, startup_problem: Option<Problem>) {
     let mut may_restore = is_on_loopback(bind);
     let mut reporter = Reporter::default();
     loop {
@@ -55,24 +55,23 @@ pub async fn maintain(bind: IpAddr, startup_problem: Option<Problem>) {
                 .clone()
                 .or_else(|| restore_if_missing(bind, may_restore)),
         );
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
     }
 }
 
-/// One round of [`maintain`]. Returns a problem if the address is still missing afterwards.
+/// One round of [`keep_assigned`]. Returns a problem if the address is still missing afterwards.
 fn restore_if_missing(bind: IpAddr, may_restore: bool) -> Option<Problem> {
-    const REMOVED: &str = "it was removed, so services are unreachable";
+    const ADDRESS_REMOVED_MESSAGE: &str = "it was removed, so services are unreachable";
     if is_present(bind) {
         return None;
     }
     if !may_restore {
-        return Some(missing_address_problem(bind).because(REMOVED));
+        return Some(missing_address_problem(bind).because(ADDRESS_REMOVED_MESSAGE));
     }
     if let Err(reason) = add(bind) {
-        return Some(
-            missing_address_problem(bind)
-                .because(format!("{REMOVED}; adding it again failed: {reason}")),
-        );
+        return Some(missing_address_problem(bind).because(format!(
+            "{ADDRESS_REMOVED_MESSAGE}; adding it again failed: {reason}"
+        )));
     }
     warn!("the bind address {bind} was removed from lo; added it again");
     None
@@ -115,7 +114,7 @@ pub fn reachable_ip(ip: IpAddr, advertised: IpAddr) -> IpAddr {
 ///
 /// # Errors
 /// The host lacks the address, and this process cannot add it.
-pub fn ensure(wanted: IpAddr) -> Result<bool, Problem> {
+pub fn ensure_assigned(wanted: IpAddr) -> Result<bool, Problem> {
     if is_present(wanted) {
         return Ok(false);
     }
@@ -125,7 +124,7 @@ pub fn ensure(wanted: IpAddr) -> Result<bool, Problem> {
 
 /// Returns the problem of an address that could not be added.
 pub fn add_failed_problem(wanted: IpAddr, reason: &str) -> Problem {
-    let used = loopback(wanted);
+    let used = loopback_of_same_family(wanted);
     missing_address_problem(wanted)
         .because(format!(
             "it cannot be added, so services are at {used}: {reason}"
@@ -149,7 +148,7 @@ pub fn is_present(wanted: IpAddr) -> bool {
 
 /// Whether this host has the address, or this process could add it.
 pub fn is_available(wanted: IpAddr) -> bool {
-    is_present(wanted) || may_add().is_ok()
+    is_present(wanted) || check_can_add().is_ok()
 }
 
 /// The command that adds the address, for a privileged user.
@@ -170,7 +169,7 @@ fn command_to_add(wanted: IpAddr) -> String {
 ///
 /// # Errors
 /// Returns the reason if it could not.
-pub fn may_add() -> Result<(), String> {
+pub fn check_can_add() -> Result<(), String> {
     #[cfg(target_os = "linux")]
     {
         let tried = crate::linux::rtnetlink::may_change_addresses();
@@ -200,7 +199,7 @@ fn can_bind(address: IpAddr) -> bool {
 }
 
 /// Returns the loopback address of the same family, the fallback if the host lacks `wanted`.
-pub fn loopback(wanted: IpAddr) -> IpAddr {
+pub fn loopback_of_same_family(wanted: IpAddr) -> IpAddr {
     match wanted {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(_) => IpAddr::V6(std::net::Ipv6Addr::LOCALHOST),
@@ -262,7 +261,7 @@ mod tests {
     fn loopback_and_unspecified_addresses_are_always_present() {
         for text in ["127.0.0.1", "0.0.0.0", "::", "::1"] {
             let wanted = text.parse().unwrap();
-            assert_eq!(ensure(wanted), Ok(false));
+            assert_eq!(ensure_assigned(wanted), Ok(false));
         }
     }
 
@@ -288,8 +287,8 @@ mod tests {
     fn missing_address_has_a_fallback_and_a_command() {
         let v4 = "192.168.168.168".parse().unwrap();
         let v6 = "fd00::168".parse().unwrap();
-        assert_eq!(loopback(v4).to_string(), "127.0.0.1");
-        assert_eq!(loopback(v6).to_string(), "::1");
+        assert_eq!(loopback_of_same_family(v4).to_string(), "127.0.0.1");
+        assert_eq!(loopback_of_same_family(v6).to_string(), "::1");
         let command = command_to_add(v4);
         if cfg!(target_os = "linux") {
             assert_eq!(command, "ip address add 192.168.168.168/32 dev lo");

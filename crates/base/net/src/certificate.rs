@@ -68,11 +68,11 @@ impl Certificate {
             None if self.is_v1() => self.issuer() == self.subject(),
             None => may_sign == Ok(Some(true)),
         };
-        is_marked && matches!(may_sign, Ok(None | Some(true))) && self.is_for_servers()
+        is_marked && matches!(may_sign, Ok(None | Some(true))) && self.allows_server_auth()
     }
 
     /// Whether the extended key usage is absent or allows server authentication.
-    pub(super) fn is_for_servers(&self) -> bool {
+    pub(super) fn allows_server_auth(&self) -> bool {
         match self.0.tbs_certificate().get_extension::<ExtendedKeyUsage>() {
             Ok(Some((_, purposes))) => purposes
                 .0
@@ -138,7 +138,7 @@ impl Certificate {
     }
 
     /// The public key with its algorithm.
-    pub(super) fn key(&self) -> Option<SubjectPublicKeyInfoDer<'static>> {
+    pub(super) fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'static>> {
         let key = self.0.tbs_certificate().subject_public_key_info();
         key.to_der().ok().map(Into::into)
     }

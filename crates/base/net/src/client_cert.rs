@@ -30,7 +30,7 @@ pub enum ClientCertError {
 ///
 /// # Errors
 /// If the certificate or key is invalid, or they do not match.
-pub fn authenticate(
+pub fn with_client_cert(
     builder: ConfigBuilder<ClientConfig, WantsClientCert>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -46,7 +46,7 @@ fn require_matching_key(certified: &CertifiedKey) -> Result<(), ClientCertError>
         .cert
         .first()
         .and_then(|der| Certificate::parse(der));
-    let public_key = certificate.and_then(|certificate| certificate.key());
+    let public_key = certificate.and_then(|certificate| certificate.public_key());
     match public_key.zip(certified.key.public_key()) {
         Some((of_certificate, of_key)) if of_certificate == of_key => Ok(()),
         Some(_) => Err(ClientCertError::KeyMismatch),
@@ -66,7 +66,7 @@ mod tests {
     fn config(certificate: CertificateDer<'static>, key: &str) -> Result<bool, ClientCertError> {
         let builder = client_config(vec![vector("root")], NameCheck::Alternative).unwrap();
         let key = PrivateKeyDer::try_from(vector(key).to_vec()).unwrap();
-        let config = authenticate(builder, vec![certificate], key)?;
+        let config = with_client_cert(builder, vec![certificate], key)?;
         Ok(config.client_auth_cert_resolver.has_certs())
     }
 

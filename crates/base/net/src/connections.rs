@@ -49,7 +49,7 @@ impl ConnectionObserver {
     /// Finds the socket table to read for each port. Blocks, as it scans all processes.
     pub fn new(ports: &[InstancePort]) -> Self {
         #[cfg(target_os = "linux")]
-        return Self(tables::filters(ports));
+        return Self(tables::socket_filters(ports));
         #[cfg(not(target_os = "linux"))]
         return Self(ports.len());
     }
@@ -58,7 +58,7 @@ impl ConnectionObserver {
     /// Blocks.
     pub fn connections(&self) -> Vec<Option<Vec<Connection>>> {
         #[cfg(target_os = "linux")]
-        return tables::connections(&self.0);
+        return tables::read_connections(&self.0);
         #[cfg(not(target_os = "linux"))]
         return vec![None; self.0];
     }

@@ -39,14 +39,14 @@ pub struct Dialer {
     resolver: Resolver,
     /// TLS client configuration, loaded on first use and shared by all application protocols.
     tls: Arc<OnceCell<ClientConfig>>,
-    namespace_lookup: Option<Entrances>,
+    namespace_lookup: Option<NamespaceLookup>,
 }
 
 /// Looks up the network namespace for an address that is reachable only from inside that namespace.
 #[derive(Clone)]
-struct Entrances(Arc<dyn Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync>);
+struct NamespaceLookup(Arc<dyn Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync>);
 
-impl fmt::Debug for Entrances {
+impl fmt::Debug for NamespaceLookup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Entrances")
     }
@@ -190,7 +190,7 @@ impl fmt::Display for Address {
 }
 
 /// Host to connect to; an empty one is this machine, as in Go.
-fn connect_host(host: &str) -> &str {
+fn host_or_loopback(host: &str) -> &str {
     if host.is_empty() { "127.0.0.1" } else { host }
 }
 
@@ -282,7 +282,7 @@ impl Dialer {
         self,
         find: impl Fn(IpAddr) -> Option<NetworkNamespace> + Send + Sync + 'static,
     ) -> Self {
-        let entrances = Some(Entrances(Arc::new(find)));
+        let entrances = Some(NamespaceLookup(Arc::new(find)));
         Self {
             namespace_lookup: entrances,
             ..self
@@ -305,7 +305,7 @@ impl Dialer {
     ///
     /// # Errors
     /// If TLS cannot be set up.
-    pub fn pinned(
+    pub fn with_pinned_certificate(
         resolver: Resolver,
         certificate: CertificateDer<'static>,
     ) -> Result<Self, String> {
@@ -371,7 +371,7 @@ impl Dialer {
     ) -> Result<Vec<SocketAddr>, DialError> {
         let lookup = self
             .resolver
-            .endpoints(connect_host(&address.host), address.port);
+            .lookup_socket_addresses(host_or_loopback(&address.host), address.port);
         Ok(deadline.within("resolving its host", lookup).await??)
     }
 
@@ -387,7 +387,7 @@ impl Dialer {
         protocol: AlpnProtocol,
         deadline: Deadline,
     ) -> Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>, DialError> {
-        let host = connect_host(host);
+        let host = host_or_loopback(host);
         let fail = |reason: String| DialError::Tls {
             host: host.to_owned(),
             reason,
@@ -395,7 +395,7 @@ impl Dialer {
         let name =
             ServerName::try_from(host.to_owned()).map_err(|error| fail(error.to_string()))?;
         let loading = "reading the system's root certificates";
-        let config = deadline.within(loading, self.tls()).await?;
+        let config = deadline.within(loading, self.tls_config()).await?;
         let mut config = config.map_err(|cause| DialError::TlsSetup {
             host: host.to_owned(),
             cause,
@@ -411,9 +411,10 @@ impl Dialer {
             .map_err(|error| fail(error.to_string()))
     }
 
-    async fn tls(&self) -> io::Result<ClientConfig> {
+    async fn tls_config(&self) -> io::Result<ClientConfig> {
         let load = || async {
-            let certificates = sys::task::blocking(trusted_certs::load_system_roots).await?;
+            let certificates =
+                sys::task::run_blocking_work(trusted_certs::load_system_roots).await?;
             let config = trusted_certs::client_config(certificates, NameCheck::AlternativeOrCommon);
             Ok(config.map_err(io::Error::other)?.with_no_client_auth())
         };

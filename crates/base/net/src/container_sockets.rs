@@ -13,14 +13,14 @@ use std::{
 };
 
 use crate::{
-    port_owner::{PROCESSES_MAX, processes_in},
-    socket_table::{LISTEN, SocketEntry, UNCONNECTED},
+    port_owner::{PROCESSES_MAX, process_ids_in},
+    socket_table::{STATE_LISTEN, STATE_UNCONNECTED, SocketEntry},
 };
 
 /// Where the host's `/proc` is mounted when the agent runs in a container.
 pub const HOST_PROC: &str = "/host/proc";
 /// Maximum number of lines that are read of one table.
-const LINES_MAX: usize = 4096;
+const SOCKET_TABLE_LINES_MAX: usize = 4096;
 /// Buffer size for a counters file. The largest has about 1,500 bytes.
 const COUNTERS_BYTES_MAX: usize = 4096;
 
@@ -56,7 +56,7 @@ pub struct BoundSockets {
 pub fn find_process(root: &str, id: &str, likely: Option<u32>) -> Option<u32> {
     let is_inside = |process: &u32| is_in_container(root, *process, id);
     likely.filter(is_inside).or_else(|| {
-        processes_in(Path::new(root))
+        process_ids_in(Path::new(root))
             .take(PROCESSES_MAX)
             .find(is_inside)
     })
@@ -66,7 +66,7 @@ pub fn find_process(root: &str, id: &str, likely: Option<u32>) -> Option<u32> {
 pub fn command_lines(program: &str) -> Vec<Vec<String>> {
     let read =
         |process: u32, file| fs::read_to_string(format!("{}/{process}/{file}", *PROC_ROOT)).ok();
-    processes_in(Path::new(*PROC_ROOT))
+    process_ids_in(Path::new(*PROC_ROOT))
         .take(PROCESSES_MAX)
         .filter(|process| read(*process, "comm").is_some_and(|name| name.trim_end() == program))
         .filter_map(|process| {
@@ -94,25 +94,32 @@ impl ContainerProcess {
     }
 
     /// Reads the socket counters of the process's network namespace; `None` if it has exited.
-    pub fn counts(self) -> Option<SocketCounts> {
-        let ipv4 = self.counters("sockstat")?;
+    pub fn socket_counts(self) -> Option<SocketCounts> {
+        let ipv4 = self.read_counters_file("sockstat")?;
         // A kernel may lack IPv6.
-        let ipv6 = self.counters("sockstat6").unwrap_or_default();
-        Some(SocketCounts::parse(&ipv4, &ipv6, &self.counters("snmp")?))
+        let ipv6 = self.read_counters_file("sockstat6").unwrap_or_default();
+        Some(SocketCounts::parse(
+            &ipv4,
+            &ipv6,
+            &self.read_counters_file("snmp")?,
+        ))
     }
 
     /// Lists the listening TCP and unconnected UDP sockets; `None` if the process no longer belongs
     /// to the container `id`.
     pub fn sockets(self, id: &str) -> Option<BoundSockets> {
         let mut sockets = BoundSockets::default();
-        let ipv6 = self.counters("sockstat6").unwrap_or_default();
+        let ipv6 = self.read_counters_file("sockstat6").unwrap_or_default();
         for (addresses, table, state, ipv6_title) in [
-            (&mut sockets.tcp, "tcp", LISTEN, "TCP6:"),
-            (&mut sockets.udp, "udp", UNCONNECTED, "UDP6:"),
+            (&mut sockets.tcp, "tcp", STATE_LISTEN, "TCP6:"),
+            (&mut sockets.udp, "udp", STATE_UNCONNECTED, "UDP6:"),
         ] {
-            addresses.extend(self.table(table, state).ok()?);
+            addresses.extend(self.local_addresses_in_state(table, state).ok()?);
             if sockets_in_use(&ipv6, ipv6_title) > 0 {
-                addresses.extend(self.table(&format!("{table}6"), state).ok()?);
+                addresses.extend(
+                    self.local_addresses_in_state(&format!("{table}6"), state)
+                        .ok()?,
+                );
             }
             addresses.sort_unstable();
             addresses.dedup();
@@ -127,24 +134,24 @@ impl ContainerProcess {
     }
 
     /// Reads a counters file, which the kernel returns in a single read.
-    fn counters(self, name: &str) -> Option<String> {
+    fn read_counters_file(self, name: &str) -> Option<String> {
         let mut buffer = [0; COUNTERS_BYTES_MAX];
         let length = self.open(name).ok()?.read(&mut buffer).ok()?;
         str::from_utf8(&buffer[..length]).ok().map(str::to_owned)
     }
 
     /// Local addresses of the sockets in one state.
-    fn table(self, name: &str, state: u8) -> io::Result<Vec<SocketAddr>> {
+    fn local_addresses_in_state(self, name: &str, state: u8) -> io::Result<Vec<SocketAddr>> {
         let mut addresses = Vec::new();
         for line in BufReader::new(self.open(name)?)
             .lines()
             .skip(1)
-            .take(LINES_MAX)
+            .take(SOCKET_TABLE_LINES_MAX)
         {
             if let Some(socket) = SocketEntry::parse(&line?).filter(|socket| socket.state == state)
             {
                 addresses.push(socket.local);
-            } else if state == LISTEN {
+            } else if state == STATE_LISTEN {
                 // The kernel lists all listeners before any connection.
                 break;
             }

@@ -10,7 +10,7 @@ use std::{
 use catalog::Protocol;
 
 #[cfg(target_os = "linux")]
-use crate::linux::sock_diag::{has_datagram_socket, has_request};
+use crate::linux::sock_diag::{has_datagram_socket, has_inbound_connection};
 use crate::{
     half_open,
     interfaces::{Reachability, interfaces, reachability, source_towards},
@@ -32,7 +32,10 @@ pub async fn is_listening(protocol: Protocol, address: SocketAddr) -> bool {
 /// If `connect` fails.
 pub async fn is_hairpinned(public: SocketAddr) -> io::Result<bool> {
     let stream = half_open::connect(public, None).await?;
-    Ok(has_request(stream.local_addr()?.port(), public.port()))
+    Ok(has_inbound_connection(
+        stream.local_addr()?.port(),
+        public.port(),
+    ))
 }
 
 /// Returns whether `container` is reached through a container bridge of this host. False for an
@@ -52,6 +55,6 @@ fn has_datagram_socket(_address: SocketAddr) -> bool {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn has_request(_from: u16, _to: u16) -> bool {
+fn has_inbound_connection(_from: u16, _to: u16) -> bool {
     false
 }

@@ -4,8 +4,8 @@
 //! handshake accepts any key that the peer can sign with, so it only identifies the peer. The
 //! caller then authorises it by its fingerprint and its *passes*.
 //!
-//! A [`Pass`] proves that a host has a gossip key. It is bound to the host's public key, so it is
-//! useless to any other host, and it reveals nothing about the gossip key.
+//! A [`GossipKeyProof`] proves that a host has a gossip key. It is bound to the host's public key,
+//! so it is useless to any other host, and it reveals nothing about the gossip key.
 
 use std::{fmt, io, sync::Arc};
 
@@ -39,9 +39,9 @@ use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
 
 /// Salt of the keys that are derived from gossip keys.
-const SALT: &[u8] = b"sidecar-tunnel/1";
-/// Domain-separation prefix of the HMAC input for a [`Pass`].
-const PASS_LABEL: &[u8] = b"sidecar-pass/1";
+const KEY_DERIVATION_SALT: &[u8] = b"sidecar-tunnel/1";
+/// Domain-separation prefix of the HMAC input for a [`GossipKeyProof`].
+const KEY_PROOF_HMAC_LABEL: &[u8] = b"sidecar-pass/1";
 /// PKCS #8 encoding of an Ed25519 key, up to its seed (RFC 8410, 7).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
@@ -49,7 +49,7 @@ const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x
 /// process.
 pub fn derive_key(gossip_key: &[u8]) -> TunnelKey {
     let mut seed = [0; 32];
-    let secret = Salt::new(HKDF_SHA256, SALT).extract(gossip_key);
+    let secret = Salt::new(HKDF_SHA256, KEY_DERIVATION_SALT).extract(gossip_key);
     let filled = secret
         .expand(&[], HKDF_SHA256)
         .and_then(|output| output.fill(&mut seed));
@@ -59,10 +59,10 @@ pub fn derive_key(gossip_key: &[u8]) -> TunnelKey {
 
 /// Returns the fingerprint of a public key. Also used to identify a secret without revealing it.
 pub fn fingerprint_of(bytes: &[u8]) -> Fingerprint {
-    Fingerprint(first_half(digest(&SHA256, bytes).as_ref()))
+    Fingerprint(truncate_hash(digest(&SHA256, bytes).as_ref()))
 }
 
-fn first_half(hash: &[u8]) -> [u8; 16] {
+fn truncate_hash(hash: &[u8]) -> [u8; 16] {
     *hash.first_chunk().expect("invariant: SHA-256 has 32 bytes")
 }
 
@@ -94,7 +94,7 @@ impl KeyPair {
     }
 
     /// Returns the public key in its DER encoding.
-    pub fn public(&self) -> &[u8] {
+    pub fn public_key_der(&self) -> &[u8] {
         &self.certified.cert[0]
     }
 }
@@ -108,27 +108,27 @@ impl fmt::Debug for KeyPair {
 
 /// Proof that a host has a gossip key: the first half of an HMAC over the host's fingerprint.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct Pass(pub [u8; Self::BYTES]);
+pub struct GossipKeyProof(pub [u8; Self::BYTES]);
 
-impl Pass {
+impl GossipKeyProof {
     /// Length in bytes.
     pub const BYTES: usize = 16;
 
     /// Computes the proof that the host with this fingerprint has `key`.
     pub fn new(key: &TunnelKey, host: Fingerprint) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key.0);
-        let tag = hmac::sign(&key, &[PASS_LABEL, &host.0].concat());
-        Self(first_half(tag.as_ref()))
+        let tag = hmac::sign(&key, &[KEY_PROOF_HMAC_LABEL, &host.0].concat());
+        Self(truncate_hash(tag.as_ref()))
     }
 }
 
 /// Returns whether one of the proofs (`passes`) that a host presented shows that it has this key.
-pub fn has_pass(host: Fingerprint, passes: &[Pass], key: &TunnelKey) -> bool {
-    let expected = Pass::new(key, host);
+pub fn has_valid_proof(host: Fingerprint, passes: &[GossipKeyProof], key: &TunnelKey) -> bool {
+    let expected = GossipKeyProof::new(key, host);
     passes.iter().any(|pass| pass.0.ct_eq(&expected.0).into())
 }
 
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![cipher_suite::TLS13_AES_128_GCM_SHA256],
         ..default_provider()
@@ -143,7 +143,7 @@ pub fn client_config(
     own: Arc<dyn ResolvesClientCert>,
     protocols: &[&[u8]],
 ) -> io::Result<Arc<ClientConfig>> {
-    let mut config = ClientConfig::builder_with_provider(provider())
+    let mut config = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
         .dangerous()
@@ -164,7 +164,7 @@ pub fn server_config(
     protocols: &[&[u8]],
     hints: Vec<DistinguishedName>,
 ) -> io::Result<Arc<ServerConfig>> {
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
         .with_client_cert_verifier(AnyKeyVerifier::with_hints(hints))
@@ -184,7 +184,7 @@ struct AnyKeyVerifier {
 
 impl AnyKeyVerifier {
     fn with_hints(hints: Vec<DistinguishedName>) -> Arc<Self> {
-        let provider = provider();
+        let provider = crypto_provider();
         Arc::new(Self { provider, hints })
     }
 }
@@ -262,11 +262,11 @@ mod tests {
     fn pass_holds_only_for_its_host_and_its_key() {
         let [key, other_key] = [b"one", b"two"].map(|key| derive_key(key));
         let [host, other_host] = [1, 2].map(|fill| Fingerprint([fill; 16]));
-        let passes = [Pass::new(&key, host)];
-        assert!(has_pass(host, &passes, &key));
-        assert!(!has_pass(other_host, &passes, &key));
-        assert!(!has_pass(host, &passes, &other_key));
-        assert!(!has_pass(host, &[], &key));
+        let passes = [GossipKeyProof::new(&key, host)];
+        assert!(has_valid_proof(host, &passes, &key));
+        assert!(!has_valid_proof(other_host, &passes, &key));
+        assert!(!has_valid_proof(host, &passes, &other_key));
+        assert!(!has_valid_proof(host, &[], &key));
     }
 
     /// Hosts of different versions must derive the same values. The expected ones come from
@@ -278,7 +278,7 @@ mod tests {
         let fingerprint = KeyPair::new(&TunnelKey([7; 32])).fingerprint;
         assert_eq!(fingerprint.to_string(), "324be2dea8bc44461b0233e51fa48902");
         assert_eq!(
-            Pass::new(&key, fingerprint).0[..8],
+            GossipKeyProof::new(&key, fingerprint).0[..8],
             [114, 14, 93, 104, 69, 253, 3, 0]
         );
     }

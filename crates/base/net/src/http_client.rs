@@ -339,7 +339,7 @@ impl HttpClient {
         Ok(Response {
             status: response.status,
             cookies: response.cookies,
-            body_start: body_start(response.body, body_deadline).await,
+            body_start: read_body_start(response.body, body_deadline).await,
         })
     }
 
@@ -442,7 +442,7 @@ where
     let is_http_writer = is_http.clone();
     let stream = InspectReader::new(stream, move |bytes: &[u8]| {
         if !bytes.is_empty() {
-            is_http_writer.get_or_init(|| may_begin_response(bytes));
+            is_http_writer.get_or_init(|| may_be_http_response(bytes));
         }
     });
     let fail = |error: hyper::Error| {
@@ -486,7 +486,7 @@ where
 }
 
 /// Whether these can be the first bytes of an HTTP/1 response.
-fn may_begin_response(bytes: &[u8]) -> bool {
+fn may_be_http_response(bytes: &[u8]) -> bool {
     let mut pairs = bytes.trim_ascii_start().iter().zip(b"HTTP/");
     pairs.all(|(byte, expected)| byte == expected)
 }
@@ -505,7 +505,7 @@ fn build_request(
         .header(HOST, &target.authority)
         .header(USER_AGENT, USER_AGENT_VALUE)
         .header(CONNECTION, "close");
-    if let Some(credentials) = target.credentials() {
+    if let Some(credentials) = target.authorization_header() {
         request = request.header(AUTHORIZATION, credentials);
     }
     if !content.cookie.is_empty() {
@@ -539,7 +539,7 @@ fn redirect_location(head: &Parts) -> Option<String> {
 
 /// Reads the beginning of a body on a best-effort basis: it may be endless, slow or broken, and the
 /// status is already known.
-async fn body_start(mut body: Body, body_deadline: Instant) -> Bytes {
+async fn read_body_start(mut body: Body, body_deadline: Instant) -> Bytes {
     let mut start = BytesMut::new();
     let mut seen = 0;
     while seen < BODY_BYTES_MAX

@@ -20,7 +20,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 pub type Protocols = Builder<TokioExecutor>;
 
 /// HTTP/1.1 and HTTP/2, with hyper's limits.
-pub fn protocols() -> Protocols {
+pub fn default_protocols() -> Protocols {
     let mut protocols = Builder::new(TokioExecutor::new());
     protocols.http2().timer(TokioTimer::new());
     protocols
@@ -89,7 +89,12 @@ mod tests {
             axum::body::to_bytes(body, 4).await.unwrap()
         };
         let router = Router::new().fallback(echo);
-        let server = tokio::spawn(serve(listener, router, protocols(), shutdown.clone()));
+        let server = tokio::spawn(serve(
+            listener,
+            router,
+            default_protocols(),
+            shutdown.clone(),
+        ));
         let mut client = TcpStream::connect(address).await.unwrap();
         client
             .write_all(b"POST / HTTP/1.1\r\nContent-Length: 4\r\n\r\n")

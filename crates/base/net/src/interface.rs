@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 /// Index of the loopback interface, the first one of every network namespace.
-pub const LOOPBACK: u32 = 1;
+pub const LOOPBACK_INDEX: u32 = 1;
 
 /// A network interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -4,8 +4,8 @@ mod next_hop;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
-pub use self::next_hop::way_to;
-pub use crate::interface::{Interface, LOOPBACK, NextHop};
+pub use self::next_hop::next_hop_to;
+pub use crate::interface::{Interface, LOOPBACK_INDEX, NextHop};
 #[cfg(target_os = "linux")]
 pub use crate::linux::bridge_port::bridge_port;
 #[cfg(target_os = "linux")]
@@ -48,7 +48,7 @@ const VETH_KINDS: [&str; 2] = ["netkit", "veth"];
 /// interface.
 pub fn reachability(interface: &Interface, all: &[Interface]) -> Reachability {
     let has_uplink =
-        || ports(interface, all).any(|port| UPLINK_KINDS.contains(&port.kind.as_str()));
+        || member_interfaces(interface, all).any(|port| UPLINK_KINDS.contains(&port.kind.as_str()));
     let name = &interface.name;
     let is_host_only = HOST_ONLY_PREFIXES
         .iter()
@@ -73,14 +73,17 @@ pub fn leads_to_containers(interface: &Interface, all: &[Interface], host: Optio
     if host.is_some_and(|host| interface.addresses.contains(&host)) {
         false
     } else if interface.kind == "bridge" {
-        ports(interface, all).all(is_pair)
+        member_interfaces(interface, all).all(is_pair)
     } else {
         is_pair(interface) && !interface.has_network
     }
 }
 
 /// The ports of a bridge or bond among `all`.
-pub fn ports<'a>(master: &Interface, all: &'a [Interface]) -> impl Iterator<Item = &'a Interface> {
+pub fn member_interfaces<'a>(
+    master: &Interface,
+    all: &'a [Interface],
+) -> impl Iterator<Item = &'a Interface> {
     let index = Some(master.index);
     all.iter().filter(move |port| port.master == index)
 }
@@ -114,7 +117,7 @@ fn default_route_interface() -> Vec<Interface> {
 }
 
 /// Local address for a socket that sends to `destination`: any address of its family, and any port.
-pub fn any_source(destination: IpAddr) -> SocketAddr {
+pub fn unspecified_source_for(destination: IpAddr) -> SocketAddr {
     match destination {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         IpAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -124,7 +127,7 @@ pub fn any_source(destination: IpAddr) -> SocketAddr {
 /// The source address of packets to `destination`; `None` without a route. Connecting a UDP socket
 /// only looks up the route and sends nothing.
 pub fn source_towards(destination: IpAddr) -> Option<IpAddr> {
-    let socket = match UdpSocket::bind(any_source(destination)) {
+    let socket = match UdpSocket::bind(unspecified_source_for(destination)) {
         // All UDP ports are in use, so ask the kernel for the route through netlink instead.
         #[cfg(target_os = "linux")]
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {

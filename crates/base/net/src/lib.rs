@@ -37,7 +37,7 @@ pub mod trusted_certs;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// All ASCII characters but RFC 3986's unreserved ones.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+const URL_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -46,7 +46,7 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
 /// Percent-encodes text for a URL path segment or query value: everything but RFC 3986's unreserved
 /// characters becomes `%XX`.
 pub fn percent_encoded(text: &str) -> String {
-    utf8_percent_encode(text, RESERVED).to_string()
+    utf8_percent_encode(text, URL_ENCODE_SET).to_string()
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ pub fn tcp_socket(
     address: SocketAddr,
     entrance: Option<NetworkNamespace>,
 ) -> io::Result<(TcpSocket, SocketAddr)> {
-    socket(address, entrance, |address| match address {
+    socket_in_namespace(address, entrance, |address| match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
         SocketAddr::V6(_) => TcpSocket::new_v6(),
     })
@@ -28,7 +28,7 @@ pub fn tcp_socket(
 ///
 /// # Errors
 /// As [`inside`].
-pub fn socket<S>(
+pub fn socket_in_namespace<S>(
     address: SocketAddr,
     entrance: Option<NetworkNamespace>,
     create: impl FnOnce(SocketAddr) -> io::Result<S>,
@@ -37,7 +37,10 @@ pub fn socket<S>(
         return Ok((create(address)?, address));
     };
     let address = SocketAddr::new(ip, address.port());
-    Ok((inside(process, inode, || create(address))?, address))
+    Ok((
+        run_in_namespace(process, inode, || create(address))?,
+        address,
+    ))
 }
 
 /// Calls `create` inside the network namespace of `process`, if that namespace still has this
@@ -46,7 +49,7 @@ pub fn socket<S>(
 /// # Errors
 /// If `process` has exited, this process lacks the privileges, or `create` fails.
 #[cfg(target_os = "linux")]
-pub fn inside<T>(
+pub fn run_in_namespace<T>(
     process: u32,
     inode: u64,
     create: impl FnOnce() -> io::Result<T>,

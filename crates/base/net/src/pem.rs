@@ -34,8 +34,8 @@ pub enum PemError {
 ///
 /// # Errors
 /// When there is none, or one is broken.
-pub fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let certificates: Vec<_> = objects(text).into_iter().collect::<Result<_, _>>()?;
+pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    let certificates: Vec<_> = parse_objects(text).into_iter().collect::<Result<_, _>>()?;
     match certificates.is_empty() {
         true => Err(PemError::NoCertificate),
         false => Ok(certificates),
@@ -46,10 +46,13 @@ pub fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemErro
 ///
 /// # Errors
 /// If there is no valid certificate.
-pub fn ca_bundle(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let valid: Vec<_> = objects(text).into_iter().filter_map(Result::ok).collect();
+pub fn parse_ca_bundle(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    let valid: Vec<_> = parse_objects(text)
+        .into_iter()
+        .filter_map(Result::ok)
+        .collect();
     match valid.is_empty() {
-        true => certificates(text),
+        true => parse_certificates(text),
         false => Ok(valid),
     }
 }
@@ -58,16 +61,16 @@ pub fn ca_bundle(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> 
 ///
 /// # Errors
 /// When there is none, or it is broken.
-pub fn private_key(text: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
-    let first = objects(text).into_iter().next();
+pub fn parse_private_key(text: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
+    let first = parse_objects(text).into_iter().next();
     first.unwrap_or(Err(PemError::NoPrivateKey))
 }
 
 /// Parses the sections that contain a `T`. If there are none, returns the error of the first broken
 /// section, which may have been meant as a `T`.
-fn objects<T: PemObject>(text: &[u8]) -> Vec<Result<T, PemError>> {
+fn parse_objects<T: PemObject>(text: &[u8]) -> Vec<Result<T, PemError>> {
     let (mut objects, mut fault) = (Vec::new(), None);
-    for section in sections(text) {
+    for section in split_sections(text) {
         let label = section.label.split(|byte| *byte == b'-').next();
         let kind = SectionKind::try_from(label.unwrap_or_default());
         let content = match section.fault {
@@ -99,7 +102,7 @@ struct Section<'a> {
     base64: Zeroizing<Vec<u8>>,
 }
 
-fn sections(text: &[u8]) -> Vec<Section<'_>> {
+fn split_sections(text: &[u8]) -> Vec<Section<'_>> {
     let mut sections: Vec<Section<'_>> = Vec::new();
     let lines = text.split(|byte| *byte == b'\n').zip(1..);
     // Old programs end lines with a carriage return alone.
@@ -162,10 +165,13 @@ mod tests {
             // The key has lost its line breaks.
             text.replace(&key, &format!("{}\n", key.replace('\n', " "))),
         ] {
-            let parsed = certificates(text.as_bytes()).unwrap();
+            let parsed = parse_certificates(text.as_bytes()).unwrap();
             assert_eq!(parsed, [CERTIFICATE, CERTIFICATE].map(CertificateDer::from));
         }
-        assert_eq!(private_key(text.as_bytes()).unwrap().secret_der(), KEY);
+        assert_eq!(
+            parse_private_key(text.as_bytes()).unwrap().secret_der(),
+            KEY
+        );
     }
 
     #[test]
@@ -185,13 +191,16 @@ mod tests {
             ),
         ] {
             let (text, or) = (text.as_bytes(), |absence| error.unwrap_or(absence));
-            assert_eq!(certificates(text).unwrap_err(), or(NoCertificate));
-            assert_eq!(ca_bundle(text).unwrap_err(), or(NoCertificate));
-            assert_eq!(private_key(text).unwrap_err(), or(NoPrivateKey));
+            assert_eq!(parse_certificates(text).unwrap_err(), or(NoCertificate));
+            assert_eq!(parse_ca_bundle(text).unwrap_err(), or(NoCertificate));
+            assert_eq!(parse_private_key(text).unwrap_err(), or(NoPrivateKey));
         }
-        assert_eq!(certificates(key.as_bytes()), Err(NoCertificate));
+        assert_eq!(parse_certificates(key.as_bytes()), Err(NoCertificate));
         let half = format!("{certificate}{}", &certificate[..99]);
-        assert!(matches!(certificates(half.as_bytes()), Err(Unfinished(_))));
-        assert_eq!(ca_bundle(half.as_bytes()).unwrap().len(), 1);
+        assert!(matches!(
+            parse_certificates(half.as_bytes()),
+            Err(Unfinished(_))
+        ));
+        assert_eq!(parse_ca_bundle(half.as_bytes()).unwrap().len(), 1);
     }
 }

@@ -6,19 +6,19 @@ use std::{fs, net::SocketAddr, path::Path};
 use catalog::Protocol;
 
 #[cfg(target_os = "linux")]
-use crate::socket_table::{LISTEN, SocketEntry};
+use crate::socket_table::{STATE_LISTEN, SocketEntry};
 
 /// Maximum number of processes to inspect.
 pub(crate) const PROCESSES_MAX: usize = 32_768;
 
 /// A process that has bound a port. It is displayed as `nginx (pid 12)`.
 #[derive(Debug)]
-pub struct Owner {
+pub struct PortOwner {
     pub name: String,
     pub pid: u32,
 }
 
-impl std::fmt::Display for Owner {
+impl std::fmt::Display for PortOwner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} (pid {})", self.name, self.pid)
     }
@@ -26,7 +26,7 @@ impl std::fmt::Display for Owner {
 
 /// Returns the process whose socket prevents binding `address` with this protocol.
 #[cfg(target_os = "linux")]
-pub fn of(protocol: Protocol, address: SocketAddr) -> Option<Owner> {
+pub fn find_owner(protocol: Protocol, address: SocketAddr) -> Option<PortOwner> {
     let name = match protocol {
         Protocol::Tcp => "tcp",
         Protocol::Udp => "udp",
@@ -38,18 +38,18 @@ pub fn of(protocol: Protocol, address: SocketAddr) -> Option<Owner> {
         return None;
     }
     let owns_one = |process: &u32| socket_inodes(*process).any(|inode| sockets.contains(&inode));
-    let pid = processes().take(PROCESSES_MAX).find(owns_one)?;
+    let pid = process_ids().take(PROCESSES_MAX).find(owns_one)?;
     let name = process_name(pid);
-    Some(Owner { name, pid })
+    Some(PortOwner { name, pid })
 }
 
 /// IDs of the processes of this host.
-pub fn processes() -> impl Iterator<Item = u32> {
-    processes_in(Path::new("/proc"))
+pub fn process_ids() -> impl Iterator<Item = u32> {
+    process_ids_in(Path::new("/proc"))
 }
 
 /// IDs of the processes in a mount of `/proc`.
-pub(crate) fn processes_in(root: &Path) -> impl Iterator<Item = u32> {
+pub(crate) fn process_ids_in(root: &Path) -> impl Iterator<Item = u32> {
     let entries = fs::read_dir(root).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
@@ -74,7 +74,7 @@ pub fn socket_inodes(process: u32) -> impl Iterator<Item = u64> {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub fn of(_protocol: Protocol, _address: SocketAddr) -> Option<Owner> {
+pub fn of(_protocol: Protocol, _address: SocketAddr) -> Option<PortOwner> {
     None
 }
 
@@ -85,7 +85,7 @@ fn conflicting_inodes(tables: &str, protocol: Protocol, address: SocketAddr) -> 
     let (mut certain, mut possible) = (Vec::new(), Vec::new());
     let has_port = |socket: &SocketEntry| {
         socket.local.port() == address.port()
-            && (protocol == Protocol::Udp || socket.state == LISTEN)
+            && (protocol == Protocol::Udp || socket.state == STATE_LISTEN)
     };
     for SocketEntry { local, inode, .. } in tables
         .lines()
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn this_process_is_found_by_its_protocol_and_address() {
         let listener = std::net::TcpListener::bind("127.77.9.3:0").unwrap();
-        let owner = of(Protocol::Tcp, listener.local_addr().unwrap()).unwrap();
+        let owner = find_owner(Protocol::Tcp, listener.local_addr().unwrap()).unwrap();
         let pid = format!("(pid {})", std::process::id());
         assert!(owner.to_string().ends_with(&pid), "{owner}");
     }

@@ -55,13 +55,13 @@ const DNS_PORT: u16 = 53;
 /// clones share the cache.
 #[derive(Debug, Clone)]
 pub struct Resolver {
-    inner: Arc<Inner>,
+    inner: Arc<SharedResolverState>,
     /// Source of static addresses that override DNS; see [`Self::with_static_addresses`].
     host_rx: Option<watch::Receiver<LocalHost>>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct SharedResolverState {
     resolv_conf: PathBuf,
     hosts: PathBuf,
     port: u16,
@@ -117,7 +117,7 @@ impl Default for Resolver {
 
 impl Resolver {
     fn from_files(resolv_conf: PathBuf, hosts: PathBuf, port: u16) -> Self {
-        let inner = Inner {
+        let inner = SharedResolverState {
             resolv_conf,
             hosts,
             port,
@@ -172,11 +172,12 @@ impl Resolver {
             .static_addresses(name)
             .or_else(|| system.lookup_local(name))
             .map(ResolvedAddresses::complete)
-            .or_else(|| system.cached(name));
+            .or_else(|| system.cached_addresses(name));
         let mut addresses = match known {
             Some(addresses) => addresses,
             None => {
-                let answer = search(&system.settings, name, LookupKind::Addresses).await?;
+                let answer =
+                    query_with_search_list(&system.settings, name, LookupKind::Addresses).await?;
                 let addresses = ResolvedAddresses {
                     ips: answer.records.iter().filter_map(RData::ip_addr).collect(),
                     is_partial: answer.is_partial,
@@ -185,7 +186,7 @@ impl Resolver {
                 addresses
             }
         };
-        order::sort(&mut addresses.ips, source_towards);
+        order::sort_by_reachability(&mut addresses.ips, source_towards);
         Ok(addresses)
     }
 
@@ -195,7 +196,11 @@ impl Resolver {
     ///
     /// # Errors
     /// No name server answers, or the name has no address.
-    pub async fn endpoints(&self, name: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveError> {
+    pub async fn lookup_socket_addresses(
+        &self,
+        name: &str,
+        port: u16,
+    ) -> Result<Vec<SocketAddr>, ResolveError> {
         if !is_srv_name(name) {
             let addresses = self.lookup(name).await?;
             return Ok(addresses.into_iter().map(|ip| (ip, port).into()).collect());
@@ -217,7 +222,7 @@ impl Resolver {
     /// The SRV records of a name, by priority. Never empty.
     async fn srv_targets(&self, name: &str) -> Result<Vec<SRV>, ResolveError> {
         let system = self.inner.system_config();
-        let answer = search(&system.settings, name, LookupKind::Services).await?;
+        let answer = query_with_search_list(&system.settings, name, LookupKind::Services).await?;
         let mut targets: Vec<SRV> = answer
             .records
             .into_iter()
@@ -239,7 +244,7 @@ fn is_srv_name(name: &str) -> bool {
     is_service && matches!(labels.next(), Some("_tcp" | "_udp"))
 }
 
-impl Inner {
+impl SharedResolverState {
     /// Returns the system's resolver configuration, rereading its files if they have changed.
     fn system_config(&self) -> Arc<SystemConfig> {
         let stamps = [&self.resolv_conf, &self.hosts].map(|path| FileFingerprint::from_path(path));
@@ -286,7 +291,7 @@ impl SystemConfig {
         None
     }
 
-    fn cached(&self, name: &str) -> Option<ResolvedAddresses> {
+    fn cached_addresses(&self, name: &str) -> Option<ResolvedAddresses> {
         let cache = sys::lock(&self.cache);
         let (expiry, addresses) = cache.get(name)?;
         (Instant::now() < *expiry).then(|| addresses.clone())
@@ -314,7 +319,7 @@ enum LookupKind {
 
 /// Queries the candidates for `name` in order, until one has records. Boxed, since each crate that
 /// awaits an `async fn` compiles its own copy.
-fn search<'a>(
+fn query_with_search_list<'a>(
     settings: &'a ResolvConf,
     name: &'a str,
     lookup: LookupKind,
@@ -325,7 +330,7 @@ fn search<'a>(
             reason,
             local_error: shortage,
         };
-        let candidates = settings.candidates(name);
+        let candidates = settings.candidate_names(name);
         let candidates = candidates.map_err(|reason| fail(reason, None))?;
         let mut failure = None;
         for candidate in &candidates {
@@ -359,14 +364,14 @@ async fn addresses(settings: &ResolvConf, name: &Name) -> Result<QueryAnswer, Qu
     }
     let mut v6 = std::pin::pin!(query(settings, name, RecordType::AAAA));
     tokio::select! {
-        first = &mut v4 => merge(first, v6).await,
-        first = &mut v6 => merge(first, v4).await,
+        first = &mut v4 => merge_family_answers(first, v6).await,
+        first = &mut v6 => merge_family_answers(first, v4).await,
     }
 }
 
 /// Merges the answers for both address families. If the first has addresses, waits only briefly for
 /// the second.
-async fn merge(
+async fn merge_family_answers(
     first: Result<QueryAnswer, QueryError>,
     second: impl Future<Output = Result<QueryAnswer, QueryError>>,
 ) -> Result<QueryAnswer, QueryError> {

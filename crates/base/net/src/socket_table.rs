@@ -4,13 +4,13 @@
 use std::net::{IpAddr, SocketAddr};
 
 // States of sockets, as the kernel numbers them.
-pub(crate) const ESTABLISHED: u8 = 1;
-pub(crate) const SYN_RECEIVED: u8 = 3;
-pub(crate) const FIN_WAIT_1: u8 = 4;
+pub(crate) const STATE_ESTABLISHED: u8 = 1;
+pub(crate) const STATE_SYN_RECEIVED: u8 = 3;
+pub(crate) const STATE_FIN_WAIT_1: u8 = 4;
 /// A UDP socket without a peer.
-pub(crate) const UNCONNECTED: u8 = 7;
-pub(crate) const CLOSE_WAIT: u8 = 8;
-pub(crate) const LISTEN: u8 = 10;
+pub(crate) const STATE_UNCONNECTED: u8 = 7;
+pub(crate) const STATE_CLOSE_WAIT: u8 = 8;
+pub(crate) const STATE_LISTEN: u8 = 10;
 
 /// One line of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,8 +27,8 @@ impl SocketEntry {
     pub(crate) fn parse(line: &str) -> Option<Self> {
         let mut columns = line.split_ascii_whitespace().skip(1);
         Some(Self {
-            local: socket_address(columns.next()?)?,
-            peer: socket_address(columns.next()?)?,
+            local: parse_socket_address(columns.next()?)?,
+            peer: parse_socket_address(columns.next()?)?,
             state: u8::from_str_radix(columns.next()?, 16).ok()?,
             inode: columns.nth(5)?.parse().ok()?,
         })
@@ -46,7 +46,7 @@ impl SocketEntry {
 }
 
 /// Parses an address such as `0100007F:0050`.
-fn socket_address(text: &str) -> Option<SocketAddr> {
+fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     // The address is printed as words of 32 bits, in the byte order of this host.
     let mut bytes = Vec::new();
@@ -75,7 +75,7 @@ mod tests {
         let expected = SocketEntry {
             local: ([127, 0, 0, 1], 80).into(),
             peer: ([10, 0, 0, 2], 40_000).into(),
-            state: CLOSE_WAIT,
+            state: STATE_CLOSE_WAIT,
             inode: 41,
         };
         assert_eq!(socket.to_canonical(), expected);

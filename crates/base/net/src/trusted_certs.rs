@@ -71,7 +71,7 @@ impl CertPaths {
         }
     }
 
-    fn of_system() -> Self {
+    fn system_defaults() -> Self {
         // `openssl_probe` does not know the macOS path.
         let on_macos = || cfg!(target_os = "macos").then(|| "/etc/ssl/cert.pem".into());
         Self {
@@ -101,10 +101,13 @@ impl CertPaths {
 /// out.
 pub fn load_system_roots() -> io::Result<Vec<CertificateDer<'static>>> {
     let named = CertPaths::from_variables(|name| env::var_os(name));
-    load(&named, CertPaths::of_system())
+    load_roots(&named, CertPaths::system_defaults())
 }
 
-fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<CertificateDer<'static>>> {
+fn load_roots(
+    named: &CertPaths,
+    mut default: CertPaths,
+) -> io::Result<Vec<CertificateDer<'static>>> {
     let is_named = named.file.is_some() || !named.directories.is_empty();
     let mut loaded = CertificateResult::default();
     named.load_into(&mut loaded);
@@ -259,7 +262,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         let trusted = trusted.filter(|certificate| self.is_trusted(end_entity, certificate, now));
         let verified = if let Some(certificate) = trusted {
             certificate.check_validity(now)?;
-            if !certificate.is_for_servers() {
+            if !certificate.allows_server_auth() {
                 return Err(CertificateError::InvalidPurpose.into());
             }
             verify_name(end_entity, certificate, server_name)
@@ -310,7 +313,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let certificate = Certificate::parse(cert).filter(Certificate::is_v1);
-        match certificate.and_then(|certificate| certificate.key()) {
+        match certificate.and_then(|certificate| certificate.public_key()) {
             Some(key) => verify_tls13_signature_with_raw_key(message, &key, dss, &self.algorithms),
             None => verify_tls13_signature(message, cert, dss, &self.algorithms),
         }

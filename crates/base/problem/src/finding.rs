@@ -57,7 +57,7 @@ impl From<Problem> for Finding {
     fn from(problem: Problem) -> Self {
         let present = |text: String| (!text.is_empty()).then_some(text);
         Self {
-            fix: present(problem.advice()),
+            fix: present(problem.remedy_with_command()),
             step: problem.part,
             state: match problem.severity {
                 Severity::Warning => Mark::Warning,

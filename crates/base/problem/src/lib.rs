@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     error::{Error, Exit},
     finding::{Finding, Mark},
-    register::{Reporter, current},
+    register::{Reporter, current_problems},
 };
 
 /// How severely a problem affects the agent.
@@ -156,7 +156,7 @@ impl Problem {
     }
 
     /// Returns remedy and command as one text.
-    pub fn advice(&self) -> String {
+    pub fn remedy_with_command(&self) -> String {
         join_non_empty(&self.remedy, ": ", &self.command)
     }
 }
@@ -165,7 +165,7 @@ impl Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fault = join_non_empty(&self.what, ": ", &self.cause);
-        f.write_str(&join_non_empty(&fault, "; ", &self.advice()))
+        f.write_str(&join_non_empty(&fault, "; ", &self.remedy_with_command()))
     }
 }
 

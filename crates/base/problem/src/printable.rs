@@ -3,13 +3,14 @@
 /// Maximum length of a message with cause and remedy, or of a command, in characters.
 const MESSAGE_CHARS_MAX: usize = 4000;
 
-/// Like [`escaped`], with a length limit large enough for a message with cause and remedy.
+/// Like [`escape_and_truncate`], with a length limit large enough for a message with cause and
+/// remedy.
 pub fn escape_message(text: &str) -> String {
-    escaped(text, MESSAGE_CHARS_MAX)
+    escape_and_truncate(text, MESSAGE_CHARS_MAX)
 }
 
 /// Escapes all characters that could move a cursor, change colours, or hide or reorder text.
-pub fn escaped(text: &str, chars_max: usize) -> String {
+pub fn escape_and_truncate(text: &str, chars_max: usize) -> String {
     let mut escaped = String::with_capacity(text.len());
     for (index, char) in text.chars().enumerate() {
         if index == chars_max {

@@ -13,17 +13,17 @@ use tracing::{debug, info, warn};
 
 use crate::Problem;
 
-/// Maximum number of problems stored per reporter, and returned by [`current`].
+/// Maximum number of problems stored per reporter, and returned by [`current_problems`].
 const PROBLEMS_MAX: usize = 1000;
 /// Maximum number of log lines about one problem while it lasts.
-const LOG_LINES_MAX: usize = 4;
+const LOG_LINES_PER_PROBLEM_MAX: usize = 4;
 
-static REGISTER: Mutex<BTreeMap<u64, Vec<Problem>>> = Mutex::new(BTreeMap::new());
-static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
+static PROBLEM_REGISTRY: Mutex<BTreeMap<u64, Vec<Problem>>> = Mutex::new(BTreeMap::new());
+static NEXT_REPORTER_KEY: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the current problems of this process: failures first, then by part and subject.
-pub fn current() -> Vec<Problem> {
-    let register = register();
+pub fn current_problems() -> Vec<Problem> {
+    let register = lock_registry();
     let mut problems: Vec<&Problem> = register.values().flatten().collect();
     problems.sort_by_key(|problem| {
         let severity = std::cmp::Reverse(problem.severity);
@@ -32,8 +32,10 @@ pub fn current() -> Vec<Problem> {
     problems.into_iter().take(PROBLEMS_MAX).cloned().collect()
 }
 
-fn register() -> MutexGuard<'static, BTreeMap<u64, Vec<Problem>>> {
-    REGISTER.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_registry() -> MutexGuard<'static, BTreeMap<u64, Vec<Problem>>> {
+    PROBLEM_REGISTRY
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Handle through which one component reports its problems. Dropping it clears them without
@@ -50,7 +52,7 @@ pub struct Reporter {
 impl Default for Reporter {
     fn default() -> Self {
         Self {
-            key: NEXT_KEY.fetch_add(1, Ordering::Relaxed),
+            key: NEXT_REPORTER_KEY.fetch_add(1, Ordering::Relaxed),
             logged: BTreeMap::new(),
             is_quiet: false,
         }
@@ -75,10 +77,10 @@ impl Reporter {
         }
         let mut ended = std::mem::take(&mut self.logged);
         for problem in &problems {
-            let (what, remedy) = (&problem.what, problem.advice());
+            let (what, remedy) = (&problem.what, problem.remedy_with_command());
             let logged = self.logged.entry(what.clone());
             let logged = logged.or_insert_with(|| ended.remove(what).unwrap_or_default());
-            if logged.len() < LOG_LINES_MAX && logged.insert(remedy.clone()) {
+            if logged.len() < LOG_LINES_PER_PROBLEM_MAX && logged.insert(remedy.clone()) {
                 let [cause, remedy] =
                     [&problem.cause, &remedy].map(|text| (!text.is_empty()).then_some(&**text));
                 if self.is_quiet {
@@ -95,24 +97,24 @@ impl Reporter {
                 info!("resolved: {what}");
             }
         }
-        register().insert(self.key, problems);
+        lock_registry().insert(self.key, problems);
     }
 
     /// Replaces this reporter's problem without logging, for conditions that usually resolve
     /// themselves. Only for reporters that never log.
     pub fn set_unlogged(&mut self, problem: Option<Problem>) {
-        register().insert(self.key, Vec::from_iter(problem));
+        lock_registry().insert(self.key, Vec::from_iter(problem));
     }
 
     /// Returns the problems of this reporter.
     pub fn problems(&self) -> Vec<Problem> {
-        register().get(&self.key).cloned().unwrap_or_default()
+        lock_registry().get(&self.key).cloned().unwrap_or_default()
     }
 }
 
 impl Drop for Reporter {
     fn drop(&mut self) {
-        register().remove(&self.key);
+        lock_registry().remove(&self.key);
     }
 }
 
@@ -155,12 +157,15 @@ mod tests {
             engine.set([outage("reset", "start it")]);
             engine.set([outage("denied", "allow it")]);
         }
-        assert_eq!(current(), [outage("denied", "allow it"), typo.clone()]);
+        assert_eq!(
+            current_problems(),
+            [outage("denied", "allow it"), typo.clone()]
+        );
         engine.set(None);
-        assert_eq!(current(), [typo]);
+        assert_eq!(current_problems(), [typo]);
         engine.set([outage("reset", "start it")]);
         drop((labels, engine));
-        assert_eq!(current(), []);
+        assert_eq!(current_problems(), []);
 
         let log = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
         let expected = [

@@ -6,11 +6,11 @@ use rand::{TryRng as _, rngs::SysRng};
 use tokio::time::Instant;
 
 /// The backoff resets if no attempt fails for this long after a delay has ended.
-const STABLE_TIME: Duration = Duration::from_secs(10);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 
 /// Exponential backoff: each delay between attempts is twice the previous one. Only
-/// [`Backoff::next_deadline`] and [`Backoff::pending`] read the clock, so pure code can use the
-/// rest.
+/// [`Backoff::next_deadline`] and [`Backoff::pending_deadline`] read the clock, so pure code can
+/// use the rest.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
     first: Duration,
@@ -44,7 +44,7 @@ impl Backoff {
 
     /// Starts the next delay and returns its deadline.
     pub fn next_deadline(&mut self) -> Instant {
-        let stable_time = STABLE_TIME.max(self.max);
+        let stable_time = BACKOFF_RESET_AFTER.max(self.max);
         if self.due.is_some_and(|due| due.elapsed() > stable_time) {
             self.reset();
         }
@@ -54,7 +54,7 @@ impl Backoff {
 
     /// Returns the deadline set by [`Backoff::next_deadline`]; `None` if the next attempt is
     /// already due.
-    pub fn pending(&self) -> Option<Instant> {
+    pub fn pending_deadline(&self) -> Option<Instant> {
         self.due.filter(|due| *due > Instant::now())
     }
 
@@ -93,10 +93,10 @@ mod tests {
         let mut backoff = Backoff::new(SECOND, 5 * SECOND);
         for (quiet, pause) in [(0, 1), (0, 2), (10, 4), (11, 1)] {
             tokio::time::advance(quiet * SECOND).await;
-            assert_eq!(backoff.pending(), None);
+            assert_eq!(backoff.pending_deadline(), None);
             let due = backoff.next_deadline();
             assert_eq!(due - Instant::now(), pause * SECOND);
-            assert_eq!(backoff.pending(), Some(due));
+            assert_eq!(backoff.pending_deadline(), Some(due));
             tokio::time::advance(pause * SECOND).await;
         }
     }

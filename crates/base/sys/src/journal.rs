@@ -37,7 +37,7 @@ impl<T> Journal<T> {
 
     /// Records that `lost` entries were never stored. Drops all kept entries too, so that every
     /// existing reader notices the gap.
-    pub fn skip(&mut self, lost: u64) {
+    pub fn record_lost_entries(&mut self, lost: u64) {
         self.entries.clear();
         self.last += lost;
     }
@@ -50,7 +50,7 @@ impl<T> Journal<T> {
     }
 
     /// Returns the number of the latest entry; 0 before the first.
-    pub fn last(&self) -> u64 {
+    pub fn last_entry_number(&self) -> u64 {
         self.last
     }
 
@@ -61,7 +61,7 @@ impl<T> Journal<T> {
 
     /// Returns the entries after a cursor; `None` if some of them are no longer kept, or if it is
     /// ahead of the journal.
-    pub fn after(&self, cursor: u64) -> Option<Iter<'_, T>> {
+    pub fn entries_after(&self, cursor: u64) -> Option<Iter<'_, T>> {
         let unread = usize::try_from(self.last.checked_sub(cursor)?).ok()?;
         let read = self.entries.len().checked_sub(unread)?;
         Some(self.entries.range(read..))
@@ -100,7 +100,7 @@ impl<T: Clone> Cursor<T> {
     /// Takes the next entry, if there is one.
     pub fn try_next(&mut self) -> Option<Result<T, Lagged>> {
         let journal = self.journal_rx.borrow_and_update();
-        let Some(mut unread) = journal.after(self.position) else {
+        let Some(mut unread) = journal.entries_after(self.position) else {
             let missed = journal.last - journal.entries.len() as u64 - self.position;
             self.position += missed;
             return Some(Err(Lagged(missed)));
@@ -131,14 +131,15 @@ mod tests {
     #[test]
     fn cursor_continues_only_without_a_gap() {
         let mut journal = Journal::new(2);
-        let after = |journal: &Journal<char>, cursor| journal.after(cursor).map(String::from_iter);
+        let after =
+            |journal: &Journal<char>, cursor| journal.entries_after(cursor).map(String::from_iter);
         "abc".chars().for_each(|entry| journal.push(entry));
         let unread = [0, 1, 2, 3, 4].map(|cursor| after(&journal, cursor));
         let expected = [None, Some("bc"), Some("c"), Some(""), None];
         assert_eq!(unread.each_ref().map(Option::as_deref), expected);
-        journal.skip(2);
+        journal.record_lost_entries(2);
         journal.push('f');
-        assert_eq!((after(&journal, 3), journal.last()), (None, 6));
+        assert_eq!((after(&journal, 3), journal.last_entry_number()), (None, 6));
         assert_eq!(after(&journal, 5).unwrap(), "f");
     }
 

@@ -6,16 +6,16 @@
 
 use serde::{Deserialize, Serialize};
 
-const INVARIANT: &str = "invariant: documents have only plain keys and values";
+const ENCODE_PANIC_MESSAGE: &str = "invariant: documents have only plain keys and values";
 
 /// Encodes a value as compact JSON.
 pub fn encode(value: &(impl Serialize + ?Sized)) -> Vec<u8> {
-    serde_json::to_vec(value).expect(INVARIANT)
+    serde_json::to_vec(value).expect(ENCODE_PANIC_MESSAGE)
 }
 
 /// Like [`encode`], but returns a `String`.
 pub fn encode_text(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect(INVARIANT)
+    serde_json::to_string(value).expect(ENCODE_PANIC_MESSAGE)
 }
 
 /// Like [`serde_json::from_str`], but avoids compiling a second decoder for each type that is also

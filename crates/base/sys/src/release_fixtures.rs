@@ -15,7 +15,7 @@ use crate::files::state_file::{StateDirectory, StateFile};
 ///
 /// # Panics
 /// If none has it.
-pub fn paths(name: &str) -> Vec<(String, PathBuf)> {
+pub fn fixture_paths(name: &str) -> Vec<(String, PathBuf)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/vectors/released");
     let mut paths = Vec::new();
     for release in fs::read_dir(root).expect("the vectors exist").flatten() {
@@ -32,14 +32,14 @@ pub fn paths(name: &str) -> Vec<(String, PathBuf)> {
 ///
 /// # Panics
 /// If none has it.
-pub fn files(name: &str) -> Vec<(String, String)> {
+pub fn fixture_files(name: &str) -> Vec<(String, String)> {
     let read = |(commit, path)| (commit, fs::read_to_string(path).expect("a vector is text"));
-    paths(name).into_iter().map(read).collect()
+    fixture_paths(name).into_iter().map(read).collect()
 }
 
 /// Returns the distinct lines of the file `list`, across all releases.
-pub fn lines(list: &str) -> BTreeSet<String> {
-    let files = files(list);
+pub fn fixture_lines(list: &str) -> BTreeSet<String> {
+    let files = fixture_files(list);
     let lines = files.iter().flat_map(|(_, text)| text.lines());
     lines.map(str::to_owned).collect()
 }
@@ -48,8 +48,8 @@ pub fn lines(list: &str) -> BTreeSet<String> {
 ///
 /// # Panics
 /// If there are none.
-pub fn gossip(kind: &str) -> Vec<String> {
-    let lines = lines("gossip");
+pub fn gossip_messages(kind: &str) -> Vec<String> {
+    let lines = fixture_lines("gossip");
     let texts = (lines.iter()).filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
     let texts = Vec::from_iter(texts.map(str::to_owned));
     assert!(!texts.is_empty(), "no release has a {kind}");
@@ -110,7 +110,7 @@ pub fn assert_state_survives(file: StateFile, rewrite: impl Fn(&StateDirectory) 
         let values = serde_json::Deserializer::from_slice(content).into_iter::<Value>();
         Value::from_iter(values.map(|value| value.expect("a state file has JSON")))
     };
-    for (release, text) in files(&format!("state/{}", file.name)) {
+    for (release, text) in fixture_files(&format!("state/{}", file.name)) {
         let path = tempfile::tempdir().expect("a temporary directory");
         fs::write(path.path().join(file.name), &text).expect("it is writable");
         let ours = values(&rewrite(&StateDirectory::open(path.path(), true)));

@@ -45,7 +45,7 @@ pub fn spawn_blocking<T: Send + 'static>(
 }
 
 /// Runs blocking work on another thread, and returns its result. A panic propagates to the caller.
-pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub async fn run_blocking_work<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     // With a boxed result, all callers share one type of task.
     let result = spawn_blocking(|| -> Box<dyn Any + Send> { Box::new(work()) }).await;
     match result.map_err(JoinError::try_into_panic) {

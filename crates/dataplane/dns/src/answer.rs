@@ -11,23 +11,23 @@ use hickory_proto::{
 use super::{
     question::Question,
     record::EncodedRecord,
-    zone::{Node, Zone, ZoneLookup},
+    zone::{Zone, ZoneLookup, ZoneNode},
 };
 
 /// Maximum length of an answer by UDP. Packets of this size are never fragmented; fragments get
 /// lost and can be forged.
-pub(super) const DATAGRAM_BYTES_MAX: u16 = 1232;
+pub(super) const UDP_RESPONSE_BYTES_MAX: u16 = 1232;
 /// Maximum length of an answer over UDP to a client that does not announce a limit with EDNS.
 const NON_EDNS_BYTES_MAX: u16 = 512;
 /// Maximum number of addresses or ports in an answer. If there are more, each answer has a
 /// different selection.
-const RECORDS_MAX: usize = 256;
+const ANSWER_RECORDS_MAX: usize = 256;
 /// Length of the EDNS record in an answer.
-const EDNS_BYTES: u16 = 11;
+const EDNS_RECORD_BYTES: u16 = 11;
 /// Offset of the question's name in every message.
 const QUESTION_NAME_OFFSET: usize = 12;
 /// Highest offset that a compression pointer can have.
-const POINTER_MAX: usize = 0x3fff;
+const COMPRESSION_OFFSET_MAX: usize = 0x3fff;
 
 /// Transport of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub(super) struct AnsweredQuery {
 
 /// Writes the answer to `message` into `out`. Where there are several records, `rotation` selects
 /// the first. Returns `None` for messages that must not be answered.
-pub(super) fn answer(
+pub(super) fn answer_query(
     message: &[u8],
     transport: Transport,
     zone: &Zone,
@@ -90,7 +90,7 @@ fn write_response(
         (Transport::Stream, _) => u16::MAX,
         (_, Some(edns)) => edns
             .max_payload()
-            .clamp(NON_EDNS_BYTES_MAX, DATAGRAM_BYTES_MAX),
+            .clamp(NON_EDNS_BYTES_MAX, UDP_RESPONSE_BYTES_MAX),
         (_, None) => NON_EDNS_BYTES_MAX,
     };
     let mut encoder = BinEncoder::new(out);
@@ -98,7 +98,7 @@ fn write_response(
     let head = encoder.place::<Header>()?;
     let mut writer = ResponseWriter {
         encoder,
-        max_len: usize::from(longest - edns.map_or(0, |_| EDNS_BYTES)),
+        max_len: usize::from(longest - edns.map_or(0, |_| EDNS_RECORD_BYTES)),
         head: question.head,
         counts: HeaderCounts::default(),
     };
@@ -114,14 +114,14 @@ fn write_response(
                 let name = query.name.to_lowercase();
                 writer.write_lookup(zone, &zone.find(&name), query.query_type, rotation)?
             } else {
-                writer.refuse()
+                writer.set_refused()
             };
         }
     }
     if let Some(edns) = edns {
         let mut reply_edns = Edns::new();
         reply_edns
-            .set_max_payload(DATAGRAM_BYTES_MAX)
+            .set_max_payload(UDP_RESPONSE_BYTES_MAX)
             .set_dnssec_ok(edns.flags().dnssec_ok)
             .set_rcode_high(writer.head.response_code.high());
         reply_edns.emit(&mut writer.encoder)?;
@@ -150,7 +150,7 @@ struct ResponseWriter<'a> {
 }
 
 impl ResponseWriter<'_> {
-    fn refuse(&mut self) -> QueryOutcome {
+    fn set_refused(&mut self) -> QueryOutcome {
         self.head.response_code = ResponseCode::Refused;
         QueryOutcome::Refused
     }
@@ -168,7 +168,7 @@ impl ResponseWriter<'_> {
             {
                 (*apex, node)
             }
-            _ => return Ok(self.refuse()),
+            _ => return Ok(self.set_refused()),
         };
         self.head.authoritative = true;
         if let Some(node) = node {
@@ -192,7 +192,7 @@ impl ResponseWriter<'_> {
     fn write_node(
         &mut self,
         zone: &Zone,
-        node: &Node<'_>,
+        node: &ZoneNode<'_>,
         kind: RecordType,
         rotation: usize,
     ) -> Result<(), ProtoError> {
@@ -203,16 +203,16 @@ impl ResponseWriter<'_> {
                 let record = EncodedRecord::new(zone.ttl(), RData::HINFO(info));
                 self.write_answers([&record], rotation)
             }
-            (RecordType::SOA, Node::Apex) => self.write_answers([&zone.soa], rotation),
-            (RecordType::NS, Node::Apex) => self.write_answers([&zone.ns], rotation),
-            (RecordType::A, Node::Addresses(ips)) => self.write_answers(&ips.v4, rotation),
-            (RecordType::AAAA, Node::Addresses(ips)) => self.write_answers(&ips.v6, rotation),
-            (RecordType::A | RecordType::AAAA, Node::Address(target))
+            (RecordType::SOA, ZoneNode::Apex) => self.write_answers([&zone.soa], rotation),
+            (RecordType::NS, ZoneNode::Apex) => self.write_answers([&zone.ns], rotation),
+            (RecordType::A, ZoneNode::Addresses(ips)) => self.write_answers(&ips.v4, rotation),
+            (RecordType::AAAA, ZoneNode::Addresses(ips)) => self.write_answers(&ips.v6, rotation),
+            (RecordType::A | RecordType::AAAA, ZoneNode::Address(target))
                 if target.ip.is_ipv4() == (kind == RecordType::A) =>
             {
                 self.write_answers([&target.address], rotation)
             }
-            (RecordType::SRV, Node::Endpoints(endpoints, port)) => {
+            (RecordType::SRV, ZoneNode::Endpoints(endpoints, port)) => {
                 let wanted = endpoints.iter().filter(|endpoint| {
                     port.is_none_or(|port| endpoint.service_ports.contains(&port))
                 });
@@ -221,7 +221,7 @@ impl ResponseWriter<'_> {
                 if self.head.truncation {
                     return Ok(());
                 }
-                self.write_targets(rotate(wanted, rotation), first)
+                self.write_srv_target_addresses(rotate_records(wanted, rotation), first)
             }
             _ => Ok(()),
         }
@@ -232,7 +232,7 @@ impl ResponseWriter<'_> {
     where
         I: IntoIterator<Item = &'a EncodedRecord, IntoIter: Clone>,
     {
-        for record in rotate(records.into_iter(), rotation) {
+        for record in rotate_records(records.into_iter(), rotation) {
             if !self.write_record(QUESTION_NAME_OFFSET, record)? {
                 self.head.truncation = true;
                 break;
@@ -244,7 +244,7 @@ impl ResponseWriter<'_> {
 
     /// Adds the targets' addresses, as additional records, for the SRV records that start at offset
     /// `at`. Clients query any that do not fit separately.
-    fn write_targets<'a>(
+    fn write_srv_target_addresses<'a>(
         &mut self,
         endpoints: impl Iterator<Item = &'a super::service::ServiceEndpoint>,
         mut at: usize,
@@ -259,7 +259,7 @@ impl ResponseWriter<'_> {
             if last.replace(endpoint.ip) == Some(endpoint.ip) {
                 continue;
             }
-            if target > POINTER_MAX || !self.write_record(target, &endpoint.address)? {
+            if target > COMPRESSION_OFFSET_MAX || !self.write_record(target, &endpoint.address)? {
                 break;
             }
             self.counts.additionals += 1;
@@ -274,16 +274,22 @@ impl ResponseWriter<'_> {
         if self.encoder.offset() + 2 + bytes.len() > self.max_len {
             return Ok(false);
         }
-        let pointer = u16::try_from(owner & POINTER_MAX).unwrap_or_default() | 0xc000;
+        let pointer = u16::try_from(owner & COMPRESSION_OFFSET_MAX).unwrap_or_default() | 0xc000;
         self.encoder.emit_u16(pointer)?;
         self.encoder.emit_vec(bytes)?;
         Ok(true)
     }
 }
 
-/// Yields the items cyclically from index `rotation`, each once and at most `RECORDS_MAX`.
-fn rotate<T>(items: impl Iterator<Item = T> + Clone, rotation: usize) -> impl Iterator<Item = T> {
+/// Yields the items cyclically from index `rotation`, each once and at most `ANSWER_RECORDS_MAX`.
+fn rotate_records<T>(
+    items: impl Iterator<Item = T> + Clone,
+    rotation: usize,
+) -> impl Iterator<Item = T> {
     let count = items.clone().count();
     let first = rotation.checked_rem(count).unwrap_or_default();
-    items.cycle().skip(first).take(count.min(RECORDS_MAX))
+    items
+        .cycle()
+        .skip(first)
+        .take(count.min(ANSWER_RECORDS_MAX))
 }

@@ -16,7 +16,7 @@ use rand_pcg::Pcg64Mcg;
 use tokio::{io::Interest, net::UdpSocket, sync::watch};
 
 use super::{
-    answer::{Transport, answer},
+    answer::{Transport, answer_query},
     rate_limit::ResponseRateLimiter,
     status::SharedStatus,
     zone::Zone,
@@ -24,7 +24,7 @@ use super::{
 
 /// Size of one receive buffer. The kernel can coalesce up to 64 packets of one sender into it
 /// (GRO). Only the used part takes memory.
-const BUFFER_BYTES: usize = 64 * 1024;
+const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 /// Backoff after a socket error, so that a persistent error does not become a busy loop.
 const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -44,11 +44,11 @@ pub(super) async fn serve(
         started: Instant::now(),
         out: Vec::new(),
     };
-    let mut memory = vec![0; BATCH_SIZE * BUFFER_BYTES];
+    let mut memory = vec![0; BATCH_SIZE * RECEIVE_BUFFER_BYTES];
     let mut metas = [RecvMeta::default(); BATCH_SIZE];
     loop {
         server.socket.readable().await?;
-        let mut buffers = memory.chunks_mut(BUFFER_BYTES).map(IoSliceMut::new);
+        let mut buffers = memory.chunks_mut(RECEIVE_BUFFER_BYTES).map(IoSliceMut::new);
         let mut buffers: [IoSliceMut<'_>; BATCH_SIZE] =
             std::array::from_fn(|_| buffers.next().unwrap_or_else(|| IoSliceMut::new(&mut [])));
         let received = server.socket.try_io(Interest::READABLE, || {
@@ -60,7 +60,7 @@ pub(super) async fn serve(
                 for (buffer, meta) in buffers.iter().zip(&metas).take(count) {
                     let packets = buffer.get(..meta.len).unwrap_or_default();
                     for packet in packets.chunks(meta.stride.max(1)) {
-                        server.answer(packet, meta);
+                        server.answer_datagram(packet, meta);
                     }
                 }
                 if count == BATCH_SIZE {
@@ -86,11 +86,11 @@ struct UdpServer {
 }
 
 impl UdpServer {
-    fn answer(&mut self, packet: &[u8], meta: &RecvMeta) {
+    fn answer_datagram(&mut self, packet: &[u8], meta: &RecvMeta) {
         let rotation = self.random.next_u32() as usize;
         let zone = self.zones_rx.borrow();
         let Some(mut answered) =
-            answer(packet, Transport::Datagram, &zone, rotation, &mut self.out)
+            answer_query(packet, Transport::Datagram, &zone, rotation, &mut self.out)
         else {
             return;
         };
@@ -104,7 +104,7 @@ impl UdpServer {
                 .rate_limiter
                 .allows(source, packet.len(), length, second)
             {
-                let again = answer(
+                let again = answer_query(
                     packet,
                     Transport::RateLimited,
                     &zone,
@@ -126,7 +126,7 @@ impl UdpServer {
         let sent = self.state.try_send((&self.socket).into(), &transmit);
         if sent.is_err() {
             // Treated like a packet loss: the client retries.
-            self.status.count_unsent();
+            self.status.count_send_failure();
         }
     }
 }

@@ -43,7 +43,7 @@ use zone::Zone;
 pub use zone::ZoneSettings;
 
 /// Delay before retrying to bind the port.
-const BIND_RETRY: Duration = Duration::from_secs(5);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Serves DNS at `address` until `shutdown`. Blocks, so call it on a dedicated thread.
 pub fn run(
@@ -72,7 +72,7 @@ async fn serve(
     mut views_rx: watch::Receiver<Arc<View>>,
     status: &Arc<SharedStatus>,
 ) -> io::Result<()> {
-    let (datagrams, streams) = bind(address, status).await;
+    let (datagrams, streams) = bind_with_retry(address, status).await;
     // The set of services is unknown until the agent publishes its first routes. Until then,
     // queries wait in the sockets.
     if routes::wait_for_routing(&mut views_rx).await.is_none() {
@@ -118,7 +118,7 @@ async fn publish_zones(
 }
 
 /// Binds the port by UDP and by TCP; retries until both succeed.
-async fn bind(address: SocketAddr, status: &SharedStatus) -> (UdpSocket, TcpListener) {
+async fn bind_with_retry(address: SocketAddr, status: &SharedStatus) -> (UdpSocket, TcpListener) {
     let mut explained = None;
     loop {
         let bound = async {
@@ -137,8 +137,8 @@ async fn bind(address: SocketAddr, status: &SharedStatus) -> (UdpSocket, TcpList
         // Finding the process that holds the port requires a scan of all processes, so do it only
         // when the kind of error changes.
         if explained.replace(error.kind()) != Some(error.kind()) {
-            status.set_listening(Err(AgentPort::Dns.problem(address, &error)));
+            status.set_listening(Err(AgentPort::Dns.bind_problem(address, &error)));
         }
-        tokio::time::sleep(BIND_RETRY).await;
+        tokio::time::sleep(BIND_RETRY_DELAY).await;
     }
 }

@@ -16,7 +16,7 @@ const LABEL_BYTES_MAX: usize = 62;
 /// The name of a service as a label: in lower case, with a hyphen for each character that is no
 /// letter, digit or hyphen, and without hyphens at the ends. `None` if the result is empty or too
 /// long.
-pub fn label(name: &str) -> Option<String> {
+pub fn to_dns_label(name: &str) -> Option<String> {
     let hyphenated = name.chars().map(|c| match c.to_ascii_lowercase() {
         c if c.is_ascii_alphanumeric() => c,
         _ => '-',
@@ -44,7 +44,7 @@ pub fn assign_labels<'a>(
     let mut by_label: BTreeMap<String, &str> = BTreeMap::new();
     let mut nameless = Vec::new();
     for service in services {
-        let Some(label) = label(service) else {
+        let Some(label) = to_dns_label(service) else {
             nameless.push(format!(
                 "{service} has no DNS name, because that requires 1 to \
                  {LABEL_BYTES_MAX} letters, digits and hyphens"
@@ -98,7 +98,7 @@ mod tests {
             ("::", None),
             ("", None),
         ] {
-            assert_eq!(label(name).as_deref(), expected, "{name}");
+            assert_eq!(to_dns_label(name).as_deref(), expected, "{name}");
         }
     }
 
@@ -128,12 +128,12 @@ mod tests {
     proptest! {
         #[test]
         fn labels_are_valid_and_idempotent(name in ".{0,80}") {
-            if let Some(converted) = label(&name) {
+            if let Some(converted) = to_dns_label(&name) {
                 let is_good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
                 prop_assert!(converted.chars().all(is_good));
                 prop_assert!(!converted.starts_with('-') && !converted.ends_with('-'));
                 prop_assert!((1..=LABEL_BYTES_MAX).contains(&converted.len()));
-                prop_assert_eq!(label(&converted), Some(converted.clone()));
+                prop_assert_eq!(to_dns_label(&converted), Some(converted.clone()));
             }
         }
     }

@@ -9,7 +9,7 @@ use hickory_proto::{
 const HEADER_BYTES: usize = 12;
 /// Maximum number of additional records: one for EDNS, one for a signature, and some for future
 /// extensions.
-const ADDITIONAL_MAX: u16 = 4;
+const ADDITIONAL_RECORDS_MAX: u16 = 4;
 
 /// A message that requires an answer.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl<'a> Question<'a> {
         if counts.queries != 1
             || counts.answers != 0
             || counts.authorities > 1
-            || counts.additionals > ADDITIONAL_MAX
+            || counts.additionals > ADDITIONAL_RECORDS_MAX
         {
             return Some(question);
         }

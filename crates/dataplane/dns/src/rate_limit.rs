@@ -9,29 +9,29 @@ use std::{
 
 /// Per-second budget of a source address, in response bytes. Only the bytes beyond twice the size
 /// of the query count. Enough for 50 long responses.
-const BYTES_PER_SECOND: usize = 64 * 1024;
+const RESPONSE_BYTES_PER_SECOND: usize = 64 * 1024;
 /// Number of counters. Source addresses are hashed to them; addresses that share one at worst retry
 /// over TCP needlessly.
-const SLOTS: usize = 1024;
+const RATE_COUNTER_SLOTS: usize = 1024;
 /// Length of the headers of IPv4 and UDP.
-const PACKET_HEAD_BYTES: usize = 28;
+const IP_UDP_HEADER_BYTES: usize = 28;
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Slot {
+struct RateCounter {
     second: u64,
     sent: usize,
 }
 
 #[derive(Debug)]
 pub(super) struct ResponseRateLimiter {
-    slots: Vec<Slot>,
+    slots: Vec<RateCounter>,
     hash: RandomState,
 }
 
 impl Default for ResponseRateLimiter {
     fn default() -> Self {
         Self {
-            slots: vec![Slot::default(); SLOTS],
+            slots: vec![RateCounter::default(); RATE_COUNTER_SLOTS],
             hash: RandomState::new(),
         }
     }
@@ -47,8 +47,8 @@ impl ResponseRateLimiter {
         answer: usize,
         second: impl FnOnce() -> u64,
     ) -> bool {
-        let free = 2 * (query_bytes + PACKET_HEAD_BYTES);
-        let sent = answer + PACKET_HEAD_BYTES;
+        let free = 2 * (query_bytes + IP_UDP_HEADER_BYTES);
+        let sent = answer + IP_UDP_HEADER_BYTES;
         // Packets from a loopback address cannot come from another host.
         if sent <= free || source.is_loopback() {
             return true;
@@ -58,14 +58,14 @@ impl ResponseRateLimiter {
             IpAddr::V4(ip) => u64::from(ip.to_bits()),
             IpAddr::V6(ip) => (ip.to_bits() >> 64) as u64,
         };
-        let place = self.hash.hash_one(network) % SLOTS as u64;
+        let place = self.hash.hash_one(network) % RATE_COUNTER_SLOTS as u64;
         let slot = &mut self.slots[place as usize];
         let second = second();
         if slot.second != second {
-            *slot = Slot { second, sent: 0 };
+            *slot = RateCounter { second, sent: 0 };
         }
         slot.sent = slot.sent.saturating_add(sent - free);
-        slot.sent <= BYTES_PER_SECOND
+        slot.sent <= RESPONSE_BYTES_PER_SECOND
     }
 }
 
@@ -81,7 +81,7 @@ mod tests {
             let mut allows = || rate_limiter.allows(source, 50, 1232, || second);
             (0..1000).take_while(|_| allows()).count()
         };
-        let permitted = BYTES_PER_SECOND / (1232 + 28 - 2 * (50 + 28));
+        let permitted = RESPONSE_BYTES_PER_SECOND / (1232 + 28 - 2 * (50 + 28));
         assert_eq!(long("10.0.0.1", 1), permitted);
         assert_eq!(long("10.0.0.1", 1), 0);
         assert_eq!(long("10.0.0.1", 2), permitted);

@@ -27,7 +27,7 @@ impl EncodedRecord {
         Self(bytes[1..].into())
     }
 
-    pub(super) fn address(ttl: u32, ip: IpAddr) -> Self {
+    pub(super) fn from_ip(ttl: u32, ip: IpAddr) -> Self {
         Self::new(ttl, ip.into())
     }
 
@@ -38,12 +38,12 @@ impl EncodedRecord {
 
 /// The addresses of one name.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Addresses {
+pub(super) struct AddressRecords {
     pub(super) v4: Vec<EncodedRecord>,
     pub(super) v6: Vec<EncodedRecord>,
 }
 
-impl Addresses {
+impl AddressRecords {
     /// Encodes an A or AAAA record for each of `ips`, which should have no duplicates.
     pub(super) fn new(ttl: u32, ips: impl IntoIterator<Item = IpAddr>) -> Self {
         let mut addresses = Self::default();
@@ -52,7 +52,7 @@ impl Addresses {
                 IpAddr::V4(_) => &mut addresses.v4,
                 IpAddr::V6(_) => &mut addresses.v6,
             };
-            family.push(EncodedRecord::address(ttl, ip));
+            family.push(EncodedRecord::from_ip(ttl, ip));
         }
         addresses
     }

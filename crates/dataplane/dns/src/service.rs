@@ -8,7 +8,7 @@ use std::{
 
 use hickory_proto::rr::{Name, RData, rdata::SRV};
 
-use super::record::{Addresses, EncodedRecord};
+use super::record::{AddressRecords, EncodedRecord};
 
 /// Input for the records of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -34,7 +34,7 @@ pub(super) struct ServiceRecords {
     /// Whether the service owns a ServicePort.
     pub(super) owns_port: bool,
     /// A and AAAA records of the service's instances.
-    pub(super) addresses: Addresses,
+    pub(super) addresses: AddressRecords,
     /// The service's TCP endpoints; `udp` holds its UDP endpoints.
     pub(super) tcp: Vec<ServiceEndpoint>,
     pub(super) udp: Vec<ServiceEndpoint>,
@@ -76,7 +76,7 @@ impl ServiceRecords {
         let ips: BTreeSet<IpAddr> = tcp.iter().chain(&udp).map(|endpoint| endpoint.ip).collect();
         Arc::new(Self {
             owns_port: inputs.owns_port,
-            addresses: Addresses::new(ttl, ips),
+            addresses: AddressRecords::new(ttl, ips),
             tcp,
             udp,
             inputs,
@@ -108,7 +108,7 @@ fn service_endpoints(name: &Name, ttl: u32, contacts: &[InstanceAddress]) -> Vec
                 service_ports,
                 ip: address.ip(),
                 srv: EncodedRecord::new(ttl, RData::SRV(srv)),
-                address: EncodedRecord::address(ttl, address.ip()),
+                address: EncodedRecord::from_ip(ttl, address.ip()),
             }
         })
         .collect()

@@ -17,11 +17,11 @@ use serde::{Deserialize, Serialize};
 use super::{answer::AnsweredQuery, zone::Zone};
 
 /// Maximum number of services without a DNS name that the status lists.
-const NAMELESS_MAX: usize = 1024;
+const UNNAMED_SERVICES_LISTED_MAX: usize = 1024;
 
 /// Record types that have their own query counter. One more counter covers all other types, and
 /// queries that could not be parsed.
-const RECORD_TYPES: [RecordType; 6] = [
+const COUNTED_RECORD_TYPES: [RecordType; 6] = [
     RecordType::A,
     RecordType::AAAA,
     RecordType::SRV,
@@ -30,7 +30,7 @@ const RECORD_TYPES: [RecordType; 6] = [
     RecordType::ANY,
 ];
 /// Names of the outcomes, in the order of [`super::answer::QueryOutcome`].
-const OUTCOMES: [&str; 5] = ["answered", "no-data", "no-name", "refused", "malformed"];
+const QUERY_OUTCOME_NAMES: [&str; 5] = ["answered", "no-data", "no-name", "refused", "malformed"];
 
 /// Status of the DNS server, as `/api/v2/local` shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -58,7 +58,7 @@ pub struct DnsStatus {
 pub struct SharedStatus {
     state: Mutex<DnsStatus>,
     reporter: Mutex<Reporter>,
-    queries: [[AtomicU64; OUTCOMES.len()]; RECORD_TYPES.len() + 1],
+    queries: [[AtomicU64; QUERY_OUTCOME_NAMES.len()]; COUNTED_RECORD_TYPES.len() + 1],
     truncated: AtomicU64,
     unsent: AtomicU64,
 }
@@ -70,12 +70,14 @@ impl SharedStatus {
     }
 
     /// Returns a snapshot of the status and counters.
-    pub fn current(&self) -> DnsStatus {
+    pub fn snapshot(&self) -> DnsStatus {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let kinds = RECORD_TYPES.into_iter().map(<&str>::from);
+        let kinds = COUNTED_RECORD_TYPES.into_iter().map(<&str>::from);
         let kinds = kinds.chain(["other"]).zip(&self.queries);
         let queries = kinds.map(|(kind, counts)| {
-            let outcomes = OUTCOMES.into_iter().zip(counts.iter().map(count));
+            let outcomes = QUERY_OUTCOME_NAMES
+                .into_iter()
+                .zip(counts.iter().map(count));
             (kind, outcomes.collect())
         });
         DnsStatus {
@@ -95,21 +97,26 @@ impl SharedStatus {
 
     pub(super) fn set_zone(&self, zone: &Zone) {
         let mut state = self.lock();
-        state.services = zone.len();
-        state.nameless = zone.nameless.iter().take(NAMELESS_MAX).cloned().collect();
+        state.services = zone.service_count();
+        state.nameless = zone
+            .nameless
+            .iter()
+            .take(UNNAMED_SERVICES_LISTED_MAX)
+            .cloned()
+            .collect();
     }
 
     pub(super) fn count_answer(&self, answer: &AnsweredQuery) {
-        let mut kinds = RECORD_TYPES.iter();
+        let mut kinds = COUNTED_RECORD_TYPES.iter();
         let kind = kinds.position(|kind| Some(*kind) == answer.kind);
-        let counts = &self.queries[kind.unwrap_or(RECORD_TYPES.len())];
+        let counts = &self.queries[kind.unwrap_or(COUNTED_RECORD_TYPES.len())];
         counts[answer.outcome as usize].fetch_add(1, Ordering::Relaxed);
         if answer.truncated {
             self.truncated.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    pub(super) fn count_unsent(&self) {
+    pub(super) fn count_send_failure(&self) {
         self.unsent.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    answer::{Transport, answer},
+    answer::{Transport, answer_query},
     status::SharedStatus,
     zone::Zone,
 };
@@ -34,7 +34,9 @@ pub(super) async fn serve(
     zones_rx: watch::Receiver<Arc<Zone>>,
     status: Arc<SharedStatus>,
 ) {
-    let connections_max = CONNECTIONS_MAX.min(descriptors::limit() / 16).max(1);
+    let connections_max = CONNECTIONS_MAX
+        .min(descriptors::open_files_limit() / 16)
+        .max(1);
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
@@ -73,7 +75,8 @@ async fn serve_connection(
         .await??;
         let zone = zones_rx.borrow().clone();
         let rotation = rand::random::<u32>() as usize;
-        let Some(answered) = answer(&question, Transport::Stream, &zone, rotation, &mut message)
+        let Some(answered) =
+            answer_query(&question, Transport::Stream, &zone, rotation, &mut message)
         else {
             return Ok(());
         };

@@ -5,8 +5,8 @@ mod foreign_bytes;
 use std::{net::IpAddr, time::Instant};
 
 use catalog::{
-    Author, CatalogState, LocalHost, Now, Port, PortAccess, Service, Status, Timestamp, TunnelHost,
-    TunnelKey,
+    CatalogState, LocalHost, Now, Port, PortAccess, RecordAuthor, Service, Status, Timestamp,
+    TunnelHost, TunnelKey,
 };
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
@@ -18,7 +18,7 @@ use hickory_proto::{
 
 use super::{
     Zone, ZoneSettings,
-    answer::{DATAGRAM_BYTES_MAX, QueryOutcome, Transport, answer},
+    answer::{QueryOutcome, Transport, UDP_RESPONSE_BYTES_MAX, answer_query},
 };
 use routes::{Router, Routes};
 
@@ -69,7 +69,9 @@ fn next(zone: &Zone, services: &[Service]) -> Zone {
     let mut state = CatalogState::new("here", "test");
 
     for service in services {
-        state.apply(service.clone(), Author::Own, now()).unwrap();
+        state
+            .apply(service.clone(), RecordAuthor::Own, now())
+            .unwrap();
     }
     zone.rebuild(&Routes::from_snapshot(state.snapshot()), state.snapshot())
 }
@@ -120,7 +122,7 @@ fn ask_by(
 ) -> (Message, usize) {
     let mut out = Vec::new();
     let bytes = question.to_vec().unwrap();
-    answer(&bytes, transport, zone, rotation, &mut out).expect("an answer");
+    answer_query(&bytes, transport, zone, rotation, &mut out).expect("an answer");
     (Message::from_vec(&out).unwrap(), out.len())
 }
 
@@ -223,7 +225,7 @@ fn contacts(facts: ZoneSettings, access: PortAccess, is_peer_private: bool) -> [
         record.hostname = hostname.into();
         let ports = record.ports.iter_mut().flatten();
         ports.for_each(|port| port.access = access);
-        state.apply(record, Author::Own, now()).unwrap();
+        state.apply(record, RecordAuthor::Own, now()).unwrap();
     }
     let peer = TunnelHost {
         address: ([10, 0, 0, 2], 7946).into(),
@@ -236,7 +238,7 @@ fn contacts(facts: ZoneSettings, access: PortAccess, is_peer_private: bool) -> [
         is_private: facts.is_private,
         ..LocalHost::default()
     });
-    let zone = Zone::new(facts).rebuild(router.follow(state.snapshot()), state.snapshot());
+    let zone = Zone::new(facts).rebuild(router.apply_snapshot(state.snapshot()), state.snapshot());
     ["_tcp", "_udp"]
         .map(|protocol| resolve(&zone, &format!("_web.{protocol}.service.sidecar."), SRV))
 }
@@ -377,7 +379,7 @@ fn long_answers_are_truncated_by_udp_and_rotated() {
         (srv.clone(), 512),
         (with_edns(srv.clone(), 100), 512),
         (with_edns(srv.clone(), 900), 900),
-        (with_edns(srv.clone(), 4096), DATAGRAM_BYTES_MAX.into()),
+        (with_edns(srv.clone(), 4096), UDP_RESPONSE_BYTES_MAX.into()),
     ] {
         let (answer, length) = ask_by(Transport::Datagram, &zone, &question, 0);
         assert!(answer.metadata.truncation);
@@ -428,12 +430,12 @@ fn invalid_queries_get_their_response_codes() {
     let mut out = Vec::new();
     let response = good.clone().into_response().to_vec().unwrap();
     for silent in [&response[..], &response[..11], b""] {
-        let answered = answer(silent, Transport::Datagram, &zone, 0, &mut out);
+        let answered = answer_query(silent, Transport::Datagram, &zone, 0, &mut out);
         assert_eq!(answered, None);
     }
     // Cut in the middle of the question.
     let bytes = good.to_vec().unwrap();
-    let cut = answer(&bytes[..20], Transport::Datagram, &zone, 0, &mut out).unwrap();
+    let cut = answer_query(&bytes[..20], Transport::Datagram, &zone, 0, &mut out).unwrap();
     assert_eq!((cut.outcome, cut.kind), (QueryOutcome::Malformed, None));
     let cut = Message::from_vec(&out).unwrap();
     assert_eq!(cut.metadata.response_code, ResponseCode::FormErr);
@@ -444,7 +446,7 @@ fn zone_follows_changed_and_removed_services() {
     let web = instance("web", "1", "10.0.0.1", &[("tcp", 10080, 8001)]);
     let db = instance("db", "2", "10.0.0.2", &[("tcp", 10432, 5432)]);
     let zone = zone(&[web.clone(), db]);
-    assert_eq!(zone.len(), 2);
+    assert_eq!(zone.service_count(), 2);
     let moved = instance("web", "1", "10.0.0.3", &[("tcp", 10080, 8001)]);
     let zone = next(&zone, &[moved]);
     let records = resolve(&zone, "web.instances.service.sidecar.", A);
@@ -456,7 +458,7 @@ fn zone_follows_changed_and_removed_services() {
     twins[1].ports.as_mut().unwrap()[0].service_port = 2;
     twins[1].ports.as_mut().unwrap()[0].port = 2;
     let zone = next(&zone, &twins);
-    assert_eq!((zone.len(), zone.nameless.len()), (1, 1));
+    assert_eq!((zone.service_count(), zone.nameless.len()), (1, 1));
     let records = resolve(&zone, "_my-db._tcp.service.sidecar.", SRV);
     assert_eq!(
         records,
@@ -465,7 +467,7 @@ fn zone_follows_changed_and_removed_services() {
     // An unhealthy service keeps its name.
     twins[0].status = Status::Unhealthy;
     let zone = next(&zone, &twins);
-    assert_eq!((zone.len(), zone.nameless.len()), (1, 1));
+    assert_eq!((zone.service_count(), zone.nameless.len()), (1, 1));
     let records = resolve(&zone, "_my-db._tcp.service.sidecar.", SRV);
     assert_eq!(records, [NO_NAME]);
     twins[0].status = Status::Tombstone;

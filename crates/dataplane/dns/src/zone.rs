@@ -29,18 +29,18 @@ use hickory_proto::rr::{
 
 use super::{
     names::assign_labels,
-    record::{Addresses, EncodedRecord},
+    record::{AddressRecords, EncodedRecord},
     service::{InstanceAddress, ServiceEndpoint, ServiceInputs, ServiceRecords},
 };
 use routes::{Endpoint, Route, Routes, udp_endpoints};
 
 /// SOA timers for secondary servers, in seconds. There are no such servers, but the record has the
 /// fields.
-const REFRESH: i32 = 3600;
-const RETRY: i32 = 600;
-const EXPIRE: i32 = 86_400;
+const SOA_REFRESH_SECS: i32 = 3600;
+const SOA_RETRY_SECS: i32 = 600;
+const SOA_EXPIRE_SECS: i32 = 86_400;
 /// Maximum number of labels in a name of the zone.
-const LABELS_MAX: usize = 5;
+const LABELS_PER_NAME_MAX: usize = 5;
 
 /// Settings that do not change while an agent runs.
 #[derive(Debug, Clone)]
@@ -61,8 +61,8 @@ pub struct ZoneSettings {
 #[derive(Debug)]
 pub(super) struct Zone {
     facts: ZoneSettings,
-    services_at: Addresses,
-    server_at: Addresses,
+    services_at: AddressRecords,
+    server_at: AddressRecords,
     /// Records of the zone itself.
     pub(super) soa: EncodedRecord,
     pub(super) ns: EncodedRecord,
@@ -81,18 +81,18 @@ pub(super) enum ZoneLookup<'a> {
     InZone {
         apex: usize,
         /// Node of the name; `None` if the name does not exist.
-        node: Option<Node<'a>>,
+        node: Option<ZoneNode<'a>>,
     },
 }
 
 /// Records of an existing name.
 #[derive(Debug)]
-pub(super) enum Node<'a> {
+pub(super) enum ZoneNode<'a> {
     /// The zone itself.
     Apex,
     /// An empty non-terminal: only longer names exist below it.
     EmptyNonTerminal,
-    Addresses(&'a Addresses),
+    Addresses(&'a AddressRecords),
     /// The name of a single instance address, which SRV records point to.
     Address(&'a ServiceEndpoint),
     /// The SRV endpoints of a service, optionally restricted to one ServicePort.
@@ -111,7 +111,7 @@ fn has_dns_ports(instance: &catalog::Service) -> bool {
 
 /// Returns the services that own a ServicePort, healthy or not. Programs such as nginx resolve a
 /// name once, at their start, and exit if it does not exist.
-fn port_owners<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTreeSet<&'a str> {
+fn services_owning_ports<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTreeSet<&'a str> {
     let routed = routes.by_port.values().chain(routes.udp.values());
     let mut owners = BTreeSet::from_iter(routed.map(|route| &*route.service));
     if routes.vacant.is_empty() {
@@ -145,9 +145,9 @@ impl Zone {
     /// A zone without services.
     pub(super) fn new(facts: ZoneSettings) -> Self {
         Self {
-            services_at: Addresses::new(facts.ttl, facts.services),
-            server_at: Addresses::new(facts.ttl, [facts.server]),
-            soa: soa(facts.ttl, Timestamp::EPOCH),
+            services_at: AddressRecords::new(facts.ttl, facts.services),
+            server_at: AddressRecords::new(facts.ttl, [facts.server]),
+            soa: build_soa_record(facts.ttl, Timestamp::EPOCH),
             ns: EncodedRecord::new(facts.ttl, RData::NS(NS(parse_name("ns.sidecar.")))),
             services: HashMap::new(),
             nameless: Vec::new(),
@@ -165,7 +165,7 @@ impl Zone {
             let is_public = || endpoint.is_public((protocol, port), snapshot);
             !route.is_private || (!self.facts.is_private && is_public())
         };
-        for owner in port_owners(routes, snapshot) {
+        for owner in services_owning_ports(routes, snapshot) {
             inputs_by_service.entry(owner).or_default().owns_port = true;
         }
         for (port, route) in routes.served_routes() {
@@ -228,7 +228,7 @@ impl Zone {
         });
         Self {
             services: services.collect(),
-            soa: soa(ttl, snapshot.last_changed),
+            soa: build_soa_record(ttl, snapshot.last_changed),
             nameless: names.nameless,
             facts: self.facts.clone(),
             services_at: self.services_at.clone(),
@@ -262,25 +262,25 @@ impl Zone {
     }
 
     /// Number of services with names.
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn service_count(&self) -> usize {
         self.services.len()
     }
 
     /// Looks up a name in lower case.
     pub(super) fn find(&self, name: &Name) -> ZoneLookup<'_> {
-        let mut labels: [&[u8]; LABELS_MAX + 1] = [b""; LABELS_MAX + 1];
+        let mut labels: [&[u8]; LABELS_PER_NAME_MAX + 1] = [b""; LABELS_PER_NAME_MAX + 1];
         let mut count = 0;
         for (slot, label) in labels.iter_mut().zip(name.iter().rev()) {
             *slot = label;
             count += 1;
         }
         let (apex, node) = match &labels[..count] {
-            [b"local", b"sidecar"] => (15, Some(Node::Apex)),
+            [b"local", b"sidecar"] => (15, Some(ZoneNode::Apex)),
             [b"local", b"sidecar", rest @ ..] => (15, self.find_in_service_domain(rest)),
-            [b"sidecar"] => (9, Some(Node::Apex)),
+            [b"sidecar"] => (9, Some(ZoneNode::Apex)),
             [b"sidecar", b"service", rest @ ..] => (9, self.find_in_service_domain(rest)),
-            [b"sidecar", b"services"] => (9, Some(Node::Addresses(&self.services_at))),
-            [b"sidecar", b"ns"] => (9, Some(Node::Addresses(&self.server_at))),
+            [b"sidecar", b"services"] => (9, Some(ZoneNode::Addresses(&self.services_at))),
+            [b"sidecar", b"ns"] => (9, Some(ZoneNode::Addresses(&self.server_at))),
             [b"sidecar", ..] => (9, None),
             _ => return ZoneLookup::OutsideZone,
         };
@@ -288,20 +288,20 @@ impl Zone {
     }
 
     /// Looks up labels below `service.sidecar`, from right to left.
-    fn find_in_service_domain(&self, labels: &[&[u8]]) -> Option<Node<'_>> {
+    fn find_in_service_domain(&self, labels: &[&[u8]]) -> Option<ZoneNode<'_>> {
         match labels {
-            [] | [b"_tcp" | b"_udp"] => Some(Node::EmptyNonTerminal),
+            [] | [b"_tcp" | b"_udp"] => Some(ZoneNode::EmptyNonTerminal),
             [b"instances", name] => {
-                let service = self.service(name)?;
+                let service = self.find_service(name)?;
                 let has_instances = !(service.tcp.is_empty() && service.udp.is_empty());
-                has_instances.then_some(Node::Addresses(&service.addresses))
+                has_instances.then_some(ZoneNode::Addresses(&service.addresses))
             }
             [b"instances", name, address] => {
-                let endpoint = self.service(name)?.find_by_address_label(address)?;
-                Some(Node::Address(endpoint))
+                let endpoint = self.find_service(name)?.find_by_address_label(address)?;
+                Some(ZoneNode::Address(endpoint))
             }
             [protocol @ (b"_tcp" | b"_udp"), name, port @ ..] => {
-                let service = self.service(name.strip_prefix(b"_")?)?;
+                let service = self.find_service(name.strip_prefix(b"_")?)?;
                 let endpoints = match *protocol {
                     b"_tcp" => &service.tcp,
                     _ => &service.udp,
@@ -315,11 +315,11 @@ impl Zone {
                     port.is_none_or(|port| endpoint.service_ports.contains(&port))
                 };
                 let is_there = endpoints.iter().any(leads);
-                is_there.then_some(Node::Endpoints(endpoints, port))
+                is_there.then_some(ZoneNode::Endpoints(endpoints, port))
             }
-            [name] => match self.service(name) {
-                Some(service) if service.owns_port => Some(Node::Addresses(&self.services_at)),
-                _ => (*name == b"instances").then_some(Node::EmptyNonTerminal),
+            [name] => match self.find_service(name) {
+                Some(service) if service.owns_port => Some(ZoneNode::Addresses(&self.services_at)),
+                _ => (*name == b"instances").then_some(ZoneNode::EmptyNonTerminal),
             },
             _ => None,
         }
@@ -327,7 +327,7 @@ impl Zone {
 
     /// The service with this label. Underscores match hyphens, since some service names contain
     /// underscores.
-    fn service(&self, label: &[u8]) -> Option<&ServiceRecords> {
+    fn find_service(&self, label: &[u8]) -> Option<&ServiceRecords> {
         let label = if label.contains(&b'_') {
             let hyphen = |byte: &u8| if *byte == b'_' { b'-' } else { *byte };
             Cow::Owned(label.iter().map(hyphen).collect())
@@ -345,11 +345,19 @@ fn parse_port_label(label: &[u8]) -> Option<u16> {
 }
 
 /// SOA record: names the origin of the zone, and the TTL of negative answers.
-fn soa(ttl: u32, changed: Timestamp) -> EncodedRecord {
+fn build_soa_record(ttl: u32, changed: Timestamp) -> EncodedRecord {
     // The serial number only has to grow.
     let seconds = changed.since(Timestamp::EPOCH).as_secs();
     let serial = u32::try_from(seconds & u64::from(u32::MAX)).unwrap_or_default();
     let (server, mail) = (parse_name("ns.sidecar."), parse_name("hostmaster.sidecar."));
-    let soa = SOA::new(server, mail, serial, REFRESH, RETRY, EXPIRE, ttl);
+    let soa = SOA::new(
+        server,
+        mail,
+        serial,
+        SOA_REFRESH_SECS,
+        SOA_RETRY_SECS,
+        SOA_EXPIRE_SECS,
+        ttl,
+    );
     EncodedRecord::new(ttl, RData::SOA(soa))
 }

@@ -10,7 +10,7 @@ use crate::{
     envoy,
     haproxy::{HaproxyConfig, HaproxyPlane},
 };
-use proxy::plane::{Plane, Planes};
+use proxy::plane::{Plane, PlaneRunner};
 
 /// The combination of data planes that a host runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,10 +62,10 @@ impl BuiltinPorts {
 
 /// Everything needed to start a data plane.
 #[derive(Debug)]
-pub struct Setup<'a> {
+pub struct DataPlaneSetup<'a> {
     /// The channel that sends route updates to the data planes, and the registry of their status
     /// reports.
-    pub planes: &'a Planes,
+    pub planes: &'a PlaneRunner,
     /// Tasks that the agent awaits on shutdown.
     pub tasks: &'a TaskTracker,
     /// Address of the services.
@@ -129,7 +129,7 @@ impl DataPlaneKind {
     }
 
     /// Starts the data planes other than the built-in proxy.
-    pub fn start(self, setup: Setup<'_>) {
+    pub fn start(self, setup: DataPlaneSetup<'_>) {
         match self {
             Self::Kernel => start_kernel(setup),
             Self::Haproxy => start_haproxy(setup),
@@ -139,15 +139,15 @@ impl DataPlaneKind {
     }
 }
 
-impl Setup<'_> {
-    fn drive(&self, plane: impl Plane) {
+impl DataPlaneSetup<'_> {
+    fn spawn_plane(&self, plane: impl Plane) {
         sys::task::spawn_tracked(self.tasks, self.planes.drive(plane));
     }
 }
 
 #[cfg(target_os = "linux")]
-fn start_kernel(setup: Setup<'_>) {
-    setup.drive(crate::kernel::KernelPlane::new(crate::kernel::Settings {
+fn start_kernel(setup: DataPlaneSetup<'_>) {
+    setup.spawn_plane(crate::kernel::KernelPlane::new(crate::kernel::Settings {
         bind: setup.bind,
         gossip_port: setup.gossip_port,
         reserved_ports: setup.reserved_ports.clone(),
@@ -156,13 +156,13 @@ fn start_kernel(setup: Setup<'_>) {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn start_kernel(_: Setup<'_>) {
+fn start_kernel(_: DataPlaneSetup<'_>) {
     tracing::warn!("only Linux has BPF; the built-in proxy serves all services");
 }
 
-fn start_haproxy(setup: Setup<'_>) {
+fn start_haproxy(setup: DataPlaneSetup<'_>) {
     let (config, reserved) = (setup.haproxy.clone(), setup.reserved_ports.clone());
-    setup.drive(HaproxyPlane::new(
+    setup.spawn_plane(HaproxyPlane::new(
         config,
         setup.bind,
         reserved,
@@ -172,7 +172,10 @@ fn start_haproxy(setup: Setup<'_>) {
 
 /// Registers only Envoy's counters. The xDS server is started elsewhere, as it runs with every kind
 /// of data plane.
-fn start_envoy(setup: Setup<'_>) {
+fn start_envoy(setup: DataPlaneSetup<'_>) {
     let counters = Arc::new(setup.envoy_admin);
-    setup.planes.reports.register("envoy-admin", Some(counters));
+    setup
+        .planes
+        .reports
+        .set_counters("envoy-admin", Some(counters));
 }

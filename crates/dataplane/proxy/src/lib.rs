@@ -23,7 +23,7 @@ use sys::lock;
 
 /// Returns whether `endpoint` is the listener itself: connecting to it would accept, connect,
 /// accept, … until no resources are left.
-pub fn is_listener(listener: SocketAddr, endpoint: SocketAddr) -> bool {
+pub fn is_own_listener(listener: SocketAddr, endpoint: SocketAddr) -> bool {
     let same_host =
         |ip: IpAddr| ip == listener.ip() || (listener.ip().is_unspecified() && ip.is_loopback());
     endpoint.port() == listener.port() && same_host(endpoint.ip())

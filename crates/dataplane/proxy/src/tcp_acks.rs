@@ -11,42 +11,45 @@ use net::linux::{
 use tokio::net::TcpStream;
 
 /// Interval between checks of one connection.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const ACK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time without an acknowledgement. Most interruptions of a network are over by then.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// Minimum number of unacknowledged retransmissions before a peer counts as lost. `SILENCE_MAX`
-/// alone is not enough, since an idle connection gets no ACKs either. Six retransmissions take at
-/// least 12 s: the first follows after 0.2 s, and the backoff doubles each time.
-const RETRANSMISSIONS_MIN: u8 = 6;
+const TIME_WITHOUT_ACK_MAX: Duration = Duration::from_secs(10);
+/// Minimum number of unacknowledged retransmissions before a peer counts as lost.
+/// `TIME_WITHOUT_ACK_MAX` alone is not enough, since an idle connection gets no ACKs either. Six
+/// retransmissions take at least 12 s: the first follows after 0.2 s, and the backoff doubles each
+/// time.
+const LOST_PEER_RETRANSMISSIONS_MIN: u8 = 6;
 
 /// Interval between checks of data in flight. The kernel retransmits after 0.2 s at the earliest.
-const FLIGHT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const IN_FLIGHT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `INET_DIAG_INFO`, an attribute with a `struct tcp_info`.
-const INFO: u16 = 2;
+const INET_DIAG_INFO: u16 = 2;
 /// Selects TCP sockets in `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, with the `INET_DIAG_INFO`
 /// attribute.
-const OPEN_SOCKETS: SocketSelection = (6, 1 << (INFO - 1), 1 << 1 | 1 << 8);
+const OPEN_TCP_SOCKETS_FILTER: SocketSelection = (6, 1 << (INET_DIAG_INFO - 1), 1 << 1 | 1 << 8);
 
 /// Completes when the peer of a connection of this network namespace does not acknowledge data.
-pub(crate) async fn wait_for_loss(stream: &TcpStream) {
+pub(crate) async fn wait_for_peer_loss(stream: &TcpStream) {
     loop {
         match read_acks(stream) {
-            Ok(Some(seen)) if seen.are_missing() => return,
+            Ok(Some(seen)) if seen.is_peer_lost() => return,
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "cannot read the state of a connection"),
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(ACK_CHECK_INTERVAL).await;
     }
 }
 
 /// Waits until the peer has acknowledged all data or the kernel starts to retransmit. Returns
 /// `true` in the second case.
-pub(crate) async fn are_overdue(stream: &TcpStream) -> bool {
+pub(crate) async fn are_acks_overdue(stream: &TcpStream) -> bool {
     loop {
         match read_acks(stream) {
             Ok(Some(seen)) if seen.retransmissions > 0 => return true,
-            Ok(Some(seen)) if seen.in_flight > 0 => tokio::time::sleep(FLIGHT_CHECK_INTERVAL).await,
+            Ok(Some(seen)) if seen.in_flight > 0 => {
+                tokio::time::sleep(IN_FLIGHT_CHECK_INTERVAL).await
+            }
             _ => return false,
         }
     }
@@ -58,24 +61,24 @@ pub(crate) async fn are_overdue(stream: &TcpStream) -> bool {
 /// When the sock_diag query fails.
 pub fn lost_peers() -> Result<BTreeSet<SocketAddr>, NetlinkError> {
     let mut lost = BTreeSet::new();
-    sock_diag::list(OPEN_SOCKETS, &[], |message| {
-        if Acknowledgements::parse(message).is_some_and(Acknowledgements::are_missing) {
-            lost.extend(sock_diag::peer(message));
+    sock_diag::list_sockets(OPEN_TCP_SOCKETS_FILTER, &[], |message| {
+        if TcpAckState::parse(message).is_some_and(TcpAckState::is_peer_lost) {
+            lost.extend(sock_diag::read_peer_address(message));
         }
     })?;
     Ok(lost)
 }
 
-fn read_acks(stream: &TcpStream) -> io::Result<Option<Acknowledgements>> {
+fn read_acks(stream: &TcpStream) -> io::Result<Option<TcpAckState>> {
     let mut seen = None;
-    let take = |message: &[u8]| seen = Acknowledgements::parse(message);
-    sock_diag::describe(OPEN_SOCKETS, stream, take)?;
+    let take = |message: &[u8]| seen = TcpAckState::parse(message);
+    sock_diag::query_connection(OPEN_TCP_SOCKETS_FILTER, stream, take)?;
     Ok(seen)
 }
 
 /// Acknowledgements of one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Acknowledgements {
+struct TcpAckState {
     /// Number of retransmissions without an acknowledgement, or of probes while the peer accepts no
     /// data.
     retransmissions: u8,
@@ -85,10 +88,10 @@ struct Acknowledgements {
     silence: Duration,
 }
 
-impl Acknowledgements {
+impl TcpAckState {
     /// Reads `tcpi_retransmits`, `tcpi_probes`, `tcpi_unacked` and `tcpi_last_ack_recv`.
     fn parse(message: &[u8]) -> Option<Self> {
-        let info = sock_diag::attributes(message)?.value(INFO)?;
+        let info = sock_diag::read_attributes(message)?.get_bytes(INET_DIAG_INFO)?;
         let silence = u32::from_ne_bytes(info.get(56..60)?.try_into().ok()?);
         Some(Self {
             retransmissions: info[2].max(info[3]),
@@ -97,8 +100,9 @@ impl Acknowledgements {
         })
     }
 
-    fn are_missing(self) -> bool {
-        self.retransmissions >= RETRANSMISSIONS_MIN && self.silence >= SILENCE_MAX
+    fn is_peer_lost(self) -> bool {
+        self.retransmissions >= LOST_PEER_RETRANSMISSIONS_MIN
+            && self.silence >= TIME_WITHOUT_ACK_MAX
     }
 }
 
@@ -122,7 +126,7 @@ mod tests {
             let mut client = socket.connect(peer).await.unwrap();
             client.write_all(b"x").await.unwrap();
             let seen = read_acks(&client).unwrap().expect("the connection is open");
-            assert!(seen.silence < SILENCE_MAX, "{seen:?}");
+            assert!(seen.silence < TIME_WITHOUT_ACK_MAX, "{seen:?}");
             client.shutdown().await.unwrap();
             assert!(read_acks(&client).unwrap().is_some(), "half of it is open");
             assert!(!lost_peers().unwrap().contains(&peer));
@@ -137,12 +141,12 @@ mod tests {
             (6, 9, false),
             (6, 10, true),
         ] {
-            let seen = Acknowledgements {
+            let seen = TcpAckState {
                 retransmissions,
                 in_flight: 1,
                 silence: Duration::from_secs(secs),
             };
-            assert_eq!(seen.are_missing(), is_lost, "{seen:?}");
+            assert_eq!(seen.is_peer_lost(), is_lost, "{seen:?}");
         }
     }
 }

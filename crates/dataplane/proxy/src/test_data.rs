@@ -8,7 +8,8 @@ use std::{
 };
 
 use catalog::{
-    Author, CatalogState, ExpiryPolicy, Now, Port, PortAccess, ProxyMode, Service, Snapshot, Status,
+    CatalogState, ExpiryPolicy, Now, Port, PortAccess, ProxyMode, RecordAuthor, Service, Snapshot,
+    Status,
 };
 use routes::{Endpoint, Route, Routes};
 
@@ -110,7 +111,7 @@ pub fn snapshot(services: impl IntoIterator<Item = Service>) -> Snapshot {
     let mut state = CatalogState::new("here", "test");
     for service in services {
         state.member_up(&service.hostname, ExpiryPolicy::Membership, now());
-        state.apply(service, Author::Own, now()).unwrap();
+        state.apply(service, RecordAuthor::Own, now()).unwrap();
     }
     state.snapshot().clone()
 }

@@ -58,14 +58,16 @@ pub struct EndpointTraffic {
 
 impl Traffic {
     /// Returns the counters of a ServicePort. New ones are zero and have the current time.
-    pub fn port(&mut self, number: u16) -> &mut PortTraffic {
-        self.ports.entry(number).or_insert_with(PortTraffic::zero)
+    pub fn port_entry(&mut self, number: u16) -> &mut PortTraffic {
+        self.ports
+            .entry(number)
+            .or_insert_with(PortTraffic::new_zeroed)
     }
 }
 
 impl PortTraffic {
     /// Returns zeroed counters with the current time.
-    pub(crate) fn zero() -> Self {
+    pub(crate) fn new_zeroed() -> Self {
         Self {
             at: SystemTime::now().into(),
             requests_total: 0,
@@ -78,18 +80,18 @@ impl PortTraffic {
 
     /// Adds the traffic of an endpoint, also to the port's total of requests or, in mode tcp, of
     /// connections.
-    pub fn add(&mut self, endpoint: EndpointTraffic, is_tcp: bool) {
+    pub fn add_endpoint_and_total(&mut self, endpoint: EndpointTraffic, is_tcp: bool) {
         if is_tcp {
             self.connections_total += endpoint.requests_total;
         } else {
             self.requests_total += endpoint.requests_total;
         }
-        self.merge(endpoint);
+        self.merge_endpoint(endpoint);
     }
 
     /// Adds the traffic of an endpoint. An address occurs twice if two data planes serve it, or if
     /// a proxy counts gRPC apart from other requests.
-    pub fn merge(&mut self, endpoint: EndpointTraffic) {
+    pub fn merge_endpoint(&mut self, endpoint: EndpointTraffic) {
         if let Some(sum_ms) = endpoint.sum_ms {
             *self.sum_ms.get_or_insert_default() += sum_ms;
         }

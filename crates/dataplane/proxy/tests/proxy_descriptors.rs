@@ -6,7 +6,7 @@ use std::{fs::File, net::SocketAddr, sync::Arc, time::Duration};
 use catalog::ProxyMode;
 use proxy::{
     builtin::{self, ListenState},
-    plane::Planes,
+    plane::PlaneRunner,
 };
 use routes::{Endpoint, Route, Routes, View};
 use rustix::process::{Resource, Rlimit, setrlimit};
@@ -38,7 +38,7 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
     options.limits.status_interval = Duration::from_millis(10);
     let plane = builtin::BuiltinPlane::new(&options, free.ip(), None);
     let mut status_rx = plane.status();
-    let plane = Planes::new(views_rx, shutdown.clone()).drive(plane);
+    let plane = PlaneRunner::new(views_rx, shutdown.clone()).drive(plane);
     let plane = tokio::spawn(plane);
     let listening = status_rx.wait_for(|status| {
         let mut ports = status.ports.values();

@@ -5,10 +5,10 @@ use problem::{Error, Problem};
 
 /// The lower-cased error that `docker` and Compose print if the user has no access to the Docker
 /// socket.
-const SOCKET_DENIED: &str = "permission denied while trying to connect to the docker";
-const DAEMON_DOWN: &str = "Cannot connect to the Docker daemon";
+const SOCKET_DENIED_MESSAGE: &str = "permission denied while trying to connect to the docker";
+const DAEMON_DOWN_MESSAGE: &str = "Cannot connect to the Docker daemon";
 /// Compose error phrases that are followed by a quoted env file line, which may contain a secret.
-const QUOTE_MARKERS: [&str; 3] = [
+const ENV_LINE_ERROR_PHRASES: [&str; 3] = [
     " in variable name",
     "unterminated quoted value",
     "Invalid template",
@@ -45,14 +45,14 @@ pub(crate) fn describe_engine_error(error: &EngineError) -> String {
 pub(crate) fn command_error(what: &str, cause: &str) -> Error {
     let problem = Problem::failed("compose", what);
     // Replace Docker's message: it quotes the whole request, which would bury the fix.
-    if cause.to_lowercase().contains(SOCKET_DENIED) {
+    if cause.to_lowercase().contains(SOCKET_DENIED_MESSAGE) {
         let problem = problem.because("this user has no permission to use Docker's socket");
         return Error::from(problem.fix("run the command again with sudo"));
     }
-    if cause.contains(DAEMON_DOWN) {
+    if cause.contains(DAEMON_DOWN_MESSAGE) {
         return Error::from(problem.because(cause).fix("start Docker on the host"));
     }
-    let quotation = QUOTE_MARKERS
+    let quotation = ENV_LINE_ERROR_PHRASES
         .iter()
         .find_map(|words| Some(cause.find(words)? + words.len()));
     Error::from(problem.because(&cause[..quotation.unwrap_or(cause.len())]))
@@ -67,7 +67,7 @@ mod tests {
         let advises_sudo = |cause: &str| {
             command_error("cannot list the containers", cause)
                 .problem
-                .advice()
+                .remedy_with_command()
                 .contains("sudo")
         };
         for cause in [

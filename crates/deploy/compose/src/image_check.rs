@@ -10,13 +10,13 @@ use crate::{
     console::Console,
     data::{
         hazards::{NewTarget, redirect_target},
-        local::{current_records, may_have_data},
+        local::{current_mount_records, may_have_data},
     },
     engine::{image, volumes::has_files_in},
     options::DeployOptions,
     plan::Plan,
     project::{FileState, MountRecord, Project, container::path_variables},
-    rules::{FailedCheck, data::redirected_by_image},
+    rules::{FailedCheck, data::image_data_path_error},
 };
 
 /// The variables such as `PGDATA` that the next container of a service gets from its image.
@@ -49,7 +49,7 @@ pub async fn data_variables(
 }
 
 /// Fails if one of these services would no longer find its data. With `--force`, that is a warning.
-pub async fn enforce(
+pub async fn enforce_data_paths(
     docker: &DockerClient,
     plan: &Plan<'_>,
     is_deployed: impl Fn(&str) -> bool,
@@ -61,7 +61,7 @@ pub async fn enforce(
         .iter()
         .filter(|name| is_deployed(name) && may_have_data(plan, name) && !plan.cluster.is_guest)
     {
-        match check(docker, plan, name)
+        match check_data_path(docker, plan, name)
             .await
             .map(|check| check.into_problem(options))
         {
@@ -72,9 +72,13 @@ pub async fn enforce(
     Ok(())
 }
 
-async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<FailedCheck> {
+async fn check_data_path(
+    docker: &DockerClient,
+    plan: &Plan<'_>,
+    name: &str,
+) -> Option<FailedCheck> {
     let Some(container) = plan.last_container(name) else {
-        return unverified_path(docker, plan, name).await;
+        return unverified_path_warning(docker, plan, name).await;
     };
     if container.path_variables.is_empty() {
         return None;
@@ -85,7 +89,7 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
     // A change of volume is covered by the other data checks.
     let keeps_data = |record: &&MountRecord| {
         project.scan.contents_of(Some(&record.source)).files == FileState::Data
-            && project.next_source(name, record).as_ref() == Some(&record.source)
+            && project.next_mount_source(name, record).as_ref() == Some(&record.source)
     };
     for (variable, new) in image_variables(docker, project, name).await {
         let Some((_, old)) = container
@@ -107,7 +111,7 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
                 Some(NewTarget::OutsideOfMount) => false,
             };
         if has_files(old).await {
-            let mut check = redirected_by_image(name, &variable, old, &new, plan.advice());
+            let mut check = image_data_path_error(name, &variable, old, &new, plan.fix_wording());
             if is_migrated {
                 let what = format!(
                     "the new image of {name} changes {variable}, so {name} will use the existing \
@@ -127,12 +131,12 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
 /// Warns if a service has data, but none of its path variables (such as `PGDATA`) points to it. The
 /// variables cannot be compared with their earlier values if plain Compose or version 0.7.0 removed
 /// the old container.
-async fn unverified_path(
+async fn unverified_path_warning(
     docker: &DockerClient,
     plan: &Plan<'_>,
     name: &str,
 ) -> Option<FailedCheck> {
-    let records = current_records(plan, name);
+    let records = current_mount_records(plan, name);
     let filled = records.iter().find(|record| {
         plan.project.scan.contents_of(Some(&record.source)).files == FileState::Data
     })?;

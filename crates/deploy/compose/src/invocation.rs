@@ -3,7 +3,7 @@
 use std::{cell::RefCell, collections::BTreeSet, path::PathBuf, rc::Rc};
 
 use problem::Error;
-use sys::text::suggest::similar;
+use sys::text::suggest::similar_names;
 
 use crate::{
     compose_cli::OutputCache,
@@ -15,7 +15,7 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub struct Invocation {
-    pub services: Requested,
+    pub services: ServiceSelection,
     /// The values of `--http`.
     pub http: Vec<String>,
     pub files: Vec<PathBuf>,
@@ -28,7 +28,7 @@ pub struct Invocation {
 
 /// The services that are to run on this host.
 #[derive(Debug, Default)]
-pub enum Requested {
+pub enum ServiceSelection {
     /// The same services as in the previous run.
     #[default]
     Previous,
@@ -47,15 +47,15 @@ impl Invocation {
     }
 
     /// Whether the command repeats the previous placement.
-    pub fn is_repetition(&self) -> bool {
-        matches!(self.services, Requested::Previous)
+    pub fn repeats_previous_placement(&self) -> bool {
+        matches!(self.services, ServiceSelection::Previous)
     }
 
     /// Returns the stage, if `sidecar up` is running the command.
     pub fn stage(&self) -> Option<&Stage> {
         match &self.services {
-            Requested::Stage(stage) => Some(stage),
-            Requested::Previous | Requested::Named(_) => None,
+            ServiceSelection::Stage(stage) => Some(stage),
+            ServiceSelection::Previous | ServiceSelection::Named(_) => None,
         }
     }
 
@@ -75,7 +75,7 @@ impl Invocation {
                 .cloned()
                 .collect());
         }
-        if let Requested::Named(names) = &self.services {
+        if let ServiceSelection::Named(names) = &self.services {
             return names
                 .iter()
                 .map(|word| resolve_service_name(project, word))
@@ -103,7 +103,7 @@ impl Invocation {
     /// Returns the Compose profiles to use. A run without services or profiles reuses the previous
     /// ones.
     pub(super) fn profiles(&self, previous: Option<&Placement>) -> BTreeSet<String> {
-        let is_repeated = self.is_repetition() && self.options.profiles.is_empty();
+        let is_repeated = self.repeats_previous_placement() && self.options.profiles.is_empty();
         match previous.filter(|_| is_repeated) {
             Some(previous) => previous.profiles.clone().unwrap_or_default(),
             None => self.options.profiles.iter().cloned().collect(),
@@ -112,7 +112,7 @@ impl Invocation {
 
     /// Returns the services with the proxy mode `http`. `--http` adds to those of the previous run,
     /// and an empty value clears them.
-    pub(super) fn http(
+    pub(super) fn http_services(
         &self,
         project: &Project,
         previous: Option<&Placement>,
@@ -151,7 +151,7 @@ fn resolve_service_name(project: &Project, word: &str) -> Result<String, Error> 
         return Ok(name.to_owned());
     }
     let names = Vec::from_iter(project.service_names());
-    Err(Error::usage(match similar(name, &names).first() {
+    Err(Error::usage(match similar_names(name, &names).first() {
         Some(meant) => format!("unknown service {word:?}; did you mean {meant}?"),
         None => format!("unknown service {word:?}; {}", describe_services(project)),
     }))

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt};
 
 use api_types::Mode;
 use catalog::ProxyMode;
-use discovery::docker::project::{DIRECT, INGRESS};
+use discovery::docker::project::{DIRECT_LABEL, INGRESS_LABEL};
 use problem::{Problem, printable};
 use sys::text::format_list;
 
@@ -13,14 +13,14 @@ use crate::{
         homes::new_homes,
         local::{changes_data_source, empty_mount, has_files},
     },
-    deploy::{Changes, Release, release::services_of},
+    deploy::{Changes, Release, release::format_service_names},
     engine::image,
     override_file::{
         renewal::{keeps_older_image, outdated_stand_ins},
         unmanaged,
     },
     plan::{Drawback, Plan, differences},
-    project::{mount::Persistence, sections::unescaped},
+    project::{mount::Persistence, sections::unescape_dollars},
 };
 
 enum Note {
@@ -51,7 +51,10 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     for name in plan.local.iter().filter(|name| plan.is_active(name)) {
         notes.extend(notes_on_local(plan, name, compose));
     }
-    for name in plan.names().filter(|name| plan.is_skipped_job(name)) {
+    for name in plan
+        .service_names()
+        .filter(|name| plan.is_skipped_job(name))
+    {
         notes.push(format!(
             "{name} is a one-off job, which is skipped under `sidecar connect`, even with `docker \
              compose run`. To run it on this machine, add it to the arguments."
@@ -69,12 +72,12 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     }
     notes.extend(notes_on_profiles(plan));
     notes.extend(notes_on_sources(plan, &(&plan.local | &plan.tools)));
-    notes.extend(differences::notes(plan));
+    notes.extend(differences::multi_host_notes(plan));
     if keeps_older_image(plan) {
         notes.push(format!(
             "Sidecar's helper containers need the image {}. If `docker system prune -a` removes \
              it, run this command again.",
-            image::NAME
+            image::STAND_IN_IMAGE
         ));
     }
     for name in &plan.placement.kept_tools {
@@ -151,7 +154,7 @@ pub struct UpNotes {
 }
 
 /// Collects the notes for `sidecar up`. `is_deployed` selects the services that the user named.
-pub fn for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNotes {
+pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNotes {
     let (mut warnings, mut routine) = (Vec::new(), Vec::new());
     for name in &plan.local {
         let notes = if keeps_client_address(plan, name) {
@@ -186,7 +189,7 @@ pub fn for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNotes {
     }
     if plan.placement.services != plan.previous.services {
         routine.extend(notes_on_sources(plan, &plan.local));
-        warnings.extend(differences::notes(plan));
+        warnings.extend(differences::multi_host_notes(plan));
         routine.extend(
             plan.placement
                 .stand_ins
@@ -223,7 +226,7 @@ fn note_on_hidden(plan: &Plan<'_>, name: &str) -> Option<String> {
 }
 
 fn note_on_empty_home(plan: &Plan<'_>, name: &str) -> Option<Note> {
-    plan.home(name)
+    plan.data_home(name)
         .filter(|home| home.host == plan.cluster.hostname)?;
     let mount = empty_mount(plan, name)?.display_name();
     let effect = if has_files(plan, name) {
@@ -354,18 +357,18 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
                 plan.host_hint(name)
             ));
         }
-        if plan.tools.contains(name) && plan.has_other_volume(name) {
+        if plan.tools.contains(name) && plan.has_unshared_volume(name) {
             return Some(format!(
                 "{name} has separate volumes on each host, so always run it on the same one."
             ));
         }
-        let successor = plan.successor(name)?;
+        let successor = plan.superseding_service(name)?;
         Some(format!(
             "{successor} now answers to a hostname of {name}. Run this command again once a host \
              runs {name}."
         ))
     };
-    let mut notes = Vec::from_iter(plan.names().filter_map(|name| note(name)));
+    let mut notes = Vec::from_iter(plan.service_names().filter_map(|name| note(name)));
     // A service classified as a one-off tool may really be a server, which only its image would
     // show.
     if !plan.tools.is_empty() {
@@ -399,8 +402,8 @@ fn notes_on_sources(plan: &Plan<'_>, users: &BTreeSet<&str>) -> Vec<String> {
 
 fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
     let (cluster, mut notes) = (plan.cluster, Vec::new());
-    let names = plan.names();
-    for (name, home) in names.filter_map(|name| Some((name, plan.home(name)?))) {
+    let names = plan.service_names();
+    for (name, home) in names.filter_map(|name| Some((name, plan.data_home(name)?))) {
         if home.host != cluster.hostname {
             continue;
         }
@@ -429,7 +432,7 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
 fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
     let service = &plan.project.services[name];
     let mut notes = Vec::new();
-    if plan.takes_lock(name) {
+    if plan.is_locked_job(name) {
         notes.push(format!(
             "{name} is a job: it runs on each host that needs it, one host at a time. If it waits \
              or does not start, see `{compose} logs {}`.",
@@ -478,11 +481,11 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
     if !orphans.is_empty() && !changes.options.remove_orphans {
         let what = format!(
             "found orphan containers for services that are no longer in the Compose file: {}",
-            services_of(&orphans)
+            format_service_names(&orphans)
         );
         warnings.push(Problem::warning("compose", what).fix(format!(
             "to remove them, {}",
-            release.plan.advice().project_flag("--remove-orphans")
+            release.plan.fix_wording().how_to_pass_project_flag("--remove-orphans")
         )));
     }
     let mut unmanaged = release.plan.containers.to_vec();
@@ -492,7 +495,7 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
     if !unmanaged.is_empty() {
         let what = format!(
             "requests to {} may fail during this first deploy",
-            services_of(&unmanaged)
+            format_service_names(&unmanaged)
         );
         warnings.push(Problem::warning("compose", what).because(
             "containers that plain `docker compose` started connect directly, not through sidecar",
@@ -506,7 +509,7 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
 fn note_on_direct(plan: &Plan<'_>, name: &str) -> Option<String> {
     (plan.is_direct(name) && !plan.was_direct(name) && !plan.cluster.is_guest).then(|| {
         format!(
-            "With the label {DIRECT}, containers connect only to the {name} on their own host. \
+            "With the label {DIRECT_LABEL}, containers connect only to the {name} on their own host. \
              These connections fail while it is down or being replaced, and `sidecar top` does \
              not count them."
         )
@@ -527,14 +530,14 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
     if !plan.has_ingress(name) {
         return plan.asks_for_ingress(name).then(|| {
             format!(
-                "The label {INGRESS} of {name} has no effect: it needs `ports` and at least one \
+                "The label {INGRESS_LABEL} of {name} has no effect: it needs `ports` and at least one \
                  replica, and does not work under `sidecar connect`."
             )
         });
     }
     let remedy = match plan.project.services[name].label("ProxyMode") {
         Some(_) => "ProxyMode=http".to_owned(),
-        None => plan.advice().http_setting(name),
+        None => plan.fix_wording().http_setting(name),
     };
     let address = if keeps_client_address(plan, name) {
         "The client's IP address is the last one in X-Forwarded-For; with TLS and other \
@@ -560,7 +563,7 @@ pub fn lost_values_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (service, container) = (&plan.project.services[name], plan.service_container(name)?);
     let mut lost = Vec::new();
     for (variable, value) in &service.environment {
-        let value = unescaped(value.as_str().unwrap_or_default());
+        let value = unescape_dollars(value.as_str().unwrap_or_default());
         let is_changed = container
             .variables
             .get(variable)

@@ -14,18 +14,18 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-pub const WARNING: &str = "! ";
-pub const NOTE: &str = "· ";
+pub const WARNING_PREFIX: &str = "! ";
+pub const NOTE_PREFIX: &str = "· ";
 
 /// The actions that concern images rather than containers.
-pub const BUILD: &str = "build";
-pub const PULL: &str = "pull";
+pub const BUILD_ACTION: &str = "build";
+pub const PULL_ACTION: &str = "pull";
 /// The action that checks a new container's error rate under traffic.
-pub const WATCH_CALLS: &str = "watch under calls";
-/// Prefix of the reason given when [`WATCH_CALLS`] saw no traffic.
-pub const NO_REQUESTS: &str = "no requests seen";
+pub const WATCH_CALLS_ACTION: &str = "watch under calls";
+/// Prefix of the reason given when [`WATCH_CALLS_ACTION`] saw no traffic.
+pub const NO_REQUESTS_REASON: &str = "no requests seen";
 /// The noun for stand-ins in a step's subject, where they are counted rather than named.
-pub const STAND_IN: &str = "stand-in";
+pub const STAND_IN_NOUN: &str = "stand-in";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepStatus {
@@ -85,7 +85,7 @@ pub fn format_step(sign: StepStatus, time: Duration, text: &str) -> String {
 }
 
 pub fn format_note(text: &str) -> String {
-    format!("{NOTE}{text}")
+    format!("{NOTE_PREFIX}{text}")
 }
 
 /// A service whose old container stops before its new one starts. This type is part of the SSH
@@ -100,7 +100,9 @@ pub struct StopFirst {
 impl StopFirst {
     /// Groups the services by reason, and returns each reason with one sentence for all its
     /// services.
-    pub fn summaries<'a>(stops: impl IntoIterator<Item = &'a Self>) -> Vec<(&'a str, String)> {
+    pub fn summarize_by_reason<'a>(
+        stops: impl IntoIterator<Item = &'a Self>,
+    ) -> Vec<(&'a str, String)> {
         let mut by_reason = BTreeMap::<&str, BTreeSet<&str>>::new();
         for Self { service, reason } in stops {
             by_reason.entry(reason).or_default().insert(service);
@@ -166,7 +168,7 @@ mod tests {
             reason: reason.into(),
         });
         let texts = Vec::from_iter(
-            StopFirst::summaries(&stops)
+            StopFirst::summarize_by_reason(&stops)
                 .into_iter()
                 .map(|(_, text)| text),
         );

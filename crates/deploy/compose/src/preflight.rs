@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use discovery::{
-    docker::project::{DIRECT, INGRESS},
+    docker::project::{DIRECT_LABEL, INGRESS_LABEL},
     parse_bool,
 };
 use problem::{Error, Problem};
@@ -14,22 +14,22 @@ use sys::text::format_list;
 
 use crate::{
     data::{hazard_errors, hazards},
-    plan::{Plan, links::links},
+    plan::{Plan, links::external_links},
     project::LocalContainer,
     rules::{CheckCode, CopyMode, FailedCheck, HostFacts, data},
 };
 
-const PART: &str = "compose";
+const PROBLEM_COMPONENT: &str = "compose";
 const NO_SUBJECTS: [&str; 0] = [];
 
 /// Runs all preflight checks. `containers` excludes those that are removed before any service
 /// starts.
 pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> Vec<FailedCheck> {
     let mut failed_checks = Vec::from_iter(check_agent(plan));
-    failed_checks.extend(check_rootless_engine(plan));
+    failed_checks.extend(check_rootless_docker(plan));
     failed_checks.extend(check_name_conflict(plan));
     failed_checks.extend(check_project_visible(plan));
-    for name in plan.names() {
+    for name in plan.service_names() {
         let is_moving = plan.stage.iter().any(|stage| stage.moving.contains(name));
         let copying = if is_moving {
             CopyMode::Planned
@@ -37,7 +37,8 @@ pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> V
             CopyMode::No
         };
         let facts = data_facts(plan, name, containers);
-        failed_checks.extend(data::apply(name, &[facts], copying, plan.advice()).failed_checks);
+        failed_checks
+            .extend(data::apply(name, &[facts], copying, plan.fix_wording()).failed_checks);
     }
     failed_checks.extend(check_colocation(plan));
     failed_checks
@@ -48,12 +49,12 @@ pub(crate) fn data_facts<'a>(
     name: &str,
     containers: &'a [LocalContainer],
 ) -> HostFacts<'a> {
-    let hazards = hazards::find(plan, name, containers).into_iter();
+    let hazards = hazards::find_hazards(plan, name, containers).into_iter();
     HostFacts {
         display_name: &plan.cluster.hostname,
         member: &plan.cluster.hostname,
         data: hazards::data_state(plan, name),
-        home: plan.home(name).map(|home| &*home.host),
+        home: plan.data_home(name).map(|home| &*home.host),
 
         is_placed: plan.previous.services.contains(name),
         is_target: plan.local.contains(name),
@@ -66,7 +67,7 @@ pub(crate) fn data_facts<'a>(
 fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
     let status = &plan.cluster.status;
     if status.encrypted == Some(false) {
-        let problem = Problem::failed(PART, "the agent has no gossip key")
+        let problem = Problem::failed(PROBLEM_COMPONENT, "the agent has no gossip key")
             .because("sidecar needs that key to encrypt the traffic between hosts")
             .fix(
                 "run `sudo sidecar invite` on one host, and paste its output into `sudo sidecar \
@@ -80,7 +81,7 @@ fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
     (!status.ready).then(|| {
         let what =
             "the sidecar agent is still starting, and may not know the services on other hosts yet";
-        let problem = Problem::failed(PART, what)
+        let problem = Problem::failed(PROBLEM_COMPONENT, what)
             .because(format!("it is waiting for: {}", status.awaited.join(", ")))
             .fix("try again in a few seconds");
         FailedCheck::new(CheckCode::AgentNotReady, NO_SUBJECTS, problem)
@@ -120,7 +121,7 @@ fn check_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
     }
     (!foreign.is_empty()).then(|| {
         let problem = Problem::failed(
-            PART,
+            PROBLEM_COMPONENT,
             format!(
                 "another project named {} runs on {}",
                 project.name,
@@ -131,7 +132,7 @@ fn check_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
             "it has services that are not in your Compose file: {}",
             format_list(foreign)
         ))
-        .fix(plan.advice().how_to_rename_project());
+        .fix(plan.fix_wording().how_to_rename_project());
         FailedCheck::new(
             CheckCode::NameConflict,
             [&project.name].into_iter().chain(hosts),
@@ -143,7 +144,7 @@ fn check_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
 /// Fails on a guest if the cluster runs none of the project's services. Usually the directory name
 /// differs from that on the hosts.
 fn check_project_visible(plan: &Plan<'_>) -> Option<FailedCheck> {
-    let (project, mut names) = (plan.project, plan.names());
+    let (project, mut names) = (plan.project, plan.service_names());
     if !plan.cluster.is_guest || names.any(|name| plan.runs_elsewhere(name)) {
         return None;
     }
@@ -156,7 +157,7 @@ fn check_project_visible(plan: &Plan<'_>) -> Option<FailedCheck> {
         "`sidecar connect` sees no service of the project {} in the cluster",
         project.name
     );
-    let problem = Problem::failed(PART, what);
+    let problem = Problem::failed(PROBLEM_COMPONENT, what);
     let problem = match BTreeSet::from_iter(parts.map(|part| &part.name)) {
         seen if seen.is_empty() => problem
             .because("no host runs the project, or your invitation does not include it")
@@ -202,15 +203,15 @@ fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let other_way = if thing.starts_with('`') {
             String::new()
         } else {
-            let hint = plan.advice().how_to_mark_all_disposable();
+            let hint = plan.fix_wording().how_to_mark_all_disposable();
             format!(
                 "; if they only read it, mount it with :ro; if each host may have its own copy, \
                  {hint}"
             )
         };
         let what = format!("{one} and {other} share {thing}, but would run on different hosts");
-        let problem =
-            Problem::failed(PART, what).fix(format!("run them on the same host{other_way}"));
+        let problem = Problem::failed(PROBLEM_COMPONENT, what)
+            .fix(format!("run them on the same host{other_way}"));
         FailedCheck::new(
             CheckCode::Separation,
             [thing].into_iter().chain(lists),
@@ -223,7 +224,7 @@ fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
 /// Fails if `SidecarIngress` or `SidecarDirect` has an invalid value or cannot take effect.
 pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
     for name in &plan.local {
-        for label in [INGRESS, DIRECT] {
+        for label in [INGRESS_LABEL, DIRECT_LABEL] {
             if let Some(cause) = label_error(plan, name, label) {
                 let what =
                     format!("cannot apply the label {label} of {name}, so nothing was changed");
@@ -243,7 +244,7 @@ fn label_error(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
     let value = value.filter(|value| !value.is_empty())?;
     match parse_bool(value) {
         None => Some(format!("expected true or false, got {value:?}")),
-        Some(true) if label == INGRESS && plan.publishes_for_cluster(name) => {
+        Some(true) if label == INGRESS_LABEL && plan.publishes_for_cluster(name) => {
             plan.ingress_blocker(name)
         }
         Some(_) => None,
@@ -253,7 +254,7 @@ fn label_error(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
 /// Fails if Podman would reject a container's links, which `up` would only discover halfway.
 pub(crate) fn check_links(plan: &Plan<'_>) -> Result<(), Error> {
     let mut local = plan.local.iter().filter(|_| plan.cluster.engine.is_podman);
-    let Some(name) = local.find(|name| !links(plan, name).is_empty()) else {
+    let Some(name) = local.find(|name| !external_links(plan, name).is_empty()) else {
         return Ok(());
     };
     let what = format!("Podman cannot run {name}, so nothing was changed");
@@ -268,7 +269,7 @@ pub(crate) fn check_links(plan: &Plan<'_>) -> Result<(), Error> {
 
 /// Fails on rootless Docker. Only a running container shows whether the agent can enter its
 /// networks, so the user may override this check.
-pub(crate) fn check_rootless_engine(plan: &Plan<'_>) -> Option<FailedCheck> {
+pub(crate) fn check_rootless_docker(plan: &Plan<'_>) -> Option<FailedCheck> {
     let (project, cluster) = (plan.project, plan.cluster);
     let is_reached = cluster.instances.iter().any(|instance| {
         instance.hostname == cluster.hostname
@@ -283,7 +284,7 @@ pub(crate) fn check_rootless_engine(plan: &Plan<'_>) -> Option<FailedCheck> {
     let may_be_called = |name: &str| {
         !project.ports(name).is_empty()
             || plan
-                .container(name)
+                .newest_container(name)
                 .is_none_or(|own| !own.has_labels || !own.exposed.is_empty())
     };
     let name = plan.local.iter().find(|name| {

@@ -10,7 +10,7 @@ use api_types::{EngineIdentity, HomeChange, Inventories, StandInDirectory};
 use catalog::HomeReason;
 use docker::DockerClient;
 use problem::{Error, Problem};
-use sys::files::draft::Draft;
+use sys::files::draft::DraftFile;
 
 use super::invocation::Invocation;
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
     console::Console,
     data::{
         data_warnings::find_warnings,
-        homes::{accept_copies, new_homes},
+        homes::{new_homes, record_forced_copies},
         local::record_mounts,
     },
     deploy::DockerEngine,
@@ -40,10 +40,13 @@ use crate::{
 /// names.
 #[allow(async_fn_in_trait, reason = "a command runs in one task")]
 pub trait Cluster {
-    async fn engine(&self) -> Result<EngineIdentity, Error>;
+    async fn daemon_identity(&self) -> Result<EngineIdentity, Error>;
     /// Fetches the cluster's state. With `probes_homes`, the agent also checks whether the hosts
     /// that hold the services' data still respond.
-    async fn facts(&self, probes_homes: bool) -> Result<(ClusterFacts, StandInDirectory), Error>;
+    async fn cluster_facts(
+        &self,
+        probes_homes: bool,
+    ) -> Result<(ClusterFacts, StandInDirectory), Error>;
     async fn inventories(&self, project: &str) -> Result<Inventories, Error>;
     async fn choose_home(
         &self,
@@ -128,11 +131,11 @@ impl ProjectSource {
             Compose::find(name, &env_files, &environment, invocation.answers.clone()).await?;
         compose.inputs = invocation.stage().map(|_| config_fingerprints(&of_up));
         let variables = compose
-            .variables(Path::new("."), &Variables::FILE_SELECTORS)
+            .query_variables(Path::new("."), &Variables::FILE_SELECTOR_VARIABLES)
             .await;
         let files = ComposeFiles::find(&or_of_up(&invocation.files, &of_up.files), &variables)?;
-        let mut project = compose.read(&files.user_files).await?;
-        let target = files.override_of(&project.name)?;
+        let mut project = compose.read_project(&files.user_files).await?;
+        let target = files.find_override_file(&project.name)?;
         let sent = ProjectDirectory::find_enclosing(&files.absolute_directory())?;
         let sent = sent.filter(|sent| sent.record.manifest.project == project.name);
         project.has_explicit_name = match &sent {
@@ -156,7 +159,7 @@ impl ProjectSource {
             Some(sent) if files.absolute_directory() != sent.root => files.absolute_directory(),
             _ => PathBuf::from("."),
         };
-        let variables = compose.variables(&directory, &wanted).await;
+        let variables = compose.query_variables(&directory, &wanted).await;
         if let Some(sent) = &sent {
             project.add_labels(sent, |name| variables.get(name));
         }
@@ -165,7 +168,7 @@ impl ProjectSource {
             .filter_map(|name| variables.get(name))
             .collect();
         Ok(Self {
-            docker: engine::docker(),
+            docker: engine::docker_client(),
             compose,
             files,
             project,
@@ -175,11 +178,13 @@ impl ProjectSource {
     }
 
     /// Returns a [`DockerEngine`] whose Compose commands use this override file.
-    pub fn engine(&self, file: &Path) -> DockerEngine {
+    pub fn docker_engine(&self, file: &Path) -> DockerEngine {
         DockerEngine {
             project: self.project.name.clone(),
             docker: self.docker.clone(),
-            compose: self.compose.with(&self.files.with(file)),
+            compose: self
+                .compose
+                .command_with_files(&self.files.user_files_with(file)),
             sent_to: self.sent.as_ref().map(|sent| sent.root.clone()),
             override_file: self.target.path.clone(),
             hashes_dependencies: self.compose.hashes_dependencies,
@@ -188,8 +193,8 @@ impl ProjectSource {
 
     /// The Compose command prefix that reads the override file, for hints to the user.
     pub fn command_line(&self) -> String {
-        let flagged = if self.files.needs_flag(&self.target) {
-            self.files.with(&self.target.path)
+        let flagged = if self.files.needs_file_flag(&self.target) {
+            self.files.user_files_with(&self.target.path)
         } else {
             Vec::new()
         };
@@ -235,10 +240,10 @@ impl PlanInputs {
         };
         let last = previous.as_ref();
         let services = invocation.selected_services(project, last, console)?;
-        let http = invocation.http(project, last)?;
+        let http = invocation.http_services(project, last)?;
         // The effect of `--force` depends on whether the host with a service's data still responds,
         // so probe those hosts.
-        let (mut cluster, directory) = agent.facts(invocation.options.force).await?;
+        let (mut cluster, directory) = agent.cluster_facts(invocation.options.force).await?;
         let (containers, store) = engine?;
         // A Docker socket proxy may reject this request.
         cluster.engine = docker.info().await.unwrap_or_default().kind();
@@ -256,8 +261,8 @@ impl PlanInputs {
         if may_have_finished || last.is_none_or(|last| !services.is_subset(&last.services)) {
             cluster.inventories = agent.inventories(&project.name).await?;
         }
-        engine::describe_networks(docker, project).await;
-        let directory = engine::host_path(docker, &directory).await?;
+        engine::inspect_external_networks(docker, project).await;
+        let directory = engine::stand_in_directory_host_path(docker, &directory).await?;
         console.warn(volumes::scan_project(docker, project, &services, last, &containers).await?);
         let profiles = invocation.profiles(last);
         compose.profiles.clone_from(&profiles);
@@ -281,7 +286,7 @@ impl PlanInputs {
 
     /// Fails if the agent does not support deploys. A guest has no instances, so it needs no such
     /// support.
-    pub fn require_locks(&self) -> Result<(), Error> {
+    pub fn require_deploy_support(&self) -> Result<(), Error> {
         if self.cluster.has_locks || self.cluster.is_guest {
             return Ok(());
         }
@@ -296,7 +301,7 @@ impl PlanInputs {
 
     /// Gives each service its role. Fails if that would lose or split data.
     pub fn plan(&self, invocation: &Invocation) -> Result<Plan<'_>, Error> {
-        let (mut plan, mut review) = self.review(invocation)?;
+        let (mut plan, mut review) = self.plan_and_check(invocation)?;
         let (options, console) = (&invocation.options, self.console);
         if plan.stage.is_some() {
             // `sidecar up` has already checked the final placement and printed the warnings.
@@ -308,11 +313,11 @@ impl PlanInputs {
                     || options.force
                     || plan.previous.has_overridden(id)
             });
-            enforce(&mut plan, review.failed_checks, options, console)?;
+            enforce_checks(&mut plan, review.failed_checks, options, console)?;
         } else {
             console.warn(plan.previous.changed_files_warning(&plan.placement.files));
             console.warn(review.warnings);
-            enforce(&mut plan, review.failed_checks, options, console)?;
+            enforce_checks(&mut plan, review.failed_checks, options, console)?;
             console.warn(find_warnings(&plan).into_iter().map(|doubt| doubt.problem));
         }
         record_mounts(&mut plan);
@@ -321,7 +326,10 @@ impl PlanInputs {
     }
 
     /// Builds the plan and runs the preflight checks, without printing anything.
-    pub fn review(&self, invocation: &Invocation) -> Result<(Plan<'_>, PreflightReport), Error> {
+    pub fn plan_and_check(
+        &self,
+        invocation: &Invocation,
+    ) -> Result<(Plan<'_>, PreflightReport), Error> {
         let source = &self.source;
         let (files, project, target) = (&source.files, &source.project, &source.target);
         let (previous, containers) = (self.previous.as_ref(), &self.containers);
@@ -340,19 +348,19 @@ impl PlanInputs {
         preflight::check_labels(&plan)?;
         plan.placement.directory = files.absolute_directory().to_str().map(str::to_owned);
         plan.placement.sets_name = self.source.sent.is_some();
-        plan.placement.files = files.names();
+        plan.placement.files = files.file_names();
         plan.placement.http.clone_from(&self.http);
         if !invocation.clears_http() {
-            plan.inherit_modes();
+            plan.inherit_proxy_modes();
         }
         plan.placement.profiles = Some(self.profiles.clone());
         let is_tool = |name: &&String| plan.tools.contains(name.as_str());
         plan.placement.kept_tools = self.kept_tools.iter().filter(is_tool).cloned().collect();
         let is_passed = unmanaged::is_override_passed(target, files, &plan.previous, containers);
-        plan.placement.is_passed = is_passed && files.needs_flag(target);
-        plan.placement.was_listed =
-            files.is_listed(target) || (plan.previous.was_listed && !containers.is_empty());
-        if invocation.is_repetition() {
+        plan.placement.is_passed = is_passed && files.needs_file_flag(target);
+        plan.placement.was_listed = files.is_in_compose_file_variable(target)
+            || (plan.previous.was_listed && !containers.is_empty());
+        if invocation.repeats_previous_placement() {
             let earlier = &plan.previous.services | &plan.previous.missing;
             plan.placement.missing = &earlier - &plan.placement.services;
         }
@@ -374,29 +382,35 @@ impl PlanInputs {
     }
 
     /// Decides which containers keep their settings, and writes the file under a temporary name.
-    pub async fn draft(&self, plan: &mut Plan<'_>) -> Result<(Draft, Project), Error> {
+    pub async fn draft_override_file(
+        &self,
+        plan: &mut Plan<'_>,
+    ) -> Result<(DraftFile, Project), Error> {
         let kept = override_file::render(plan, &self.directory);
-        let checked = self.checked_draft(&kept).await?;
+        let checked = self.validated_draft(&kept).await?;
         if !self.containers.is_empty() {
-            let hashes = self.source.compose.hashes(&checked.1).await;
+            let hashes = self.source.compose.config_hashes(&checked.1).await;
             plan_recreations(plan, hashes.as_ref().unwrap_or(&BTreeMap::new()));
             self.console.warn_if_failed(hashes.map(drop));
         }
-        StandInAddresses::assign(plan).check()?;
+        StandInAddresses::assign(plan).check_exhaustion()?;
         let text = override_file::render(plan, &self.directory);
         if text == kept {
             return Ok(checked);
         }
         // Delete the first draft file now, because the second one is written to the same path.
         drop(checked);
-        self.checked_draft(&text).await
+        self.validated_draft(&text).await
     }
 
     /// Writes the override file under a temporary name, and validates it with Compose.
-    async fn checked_draft(&self, text: &str) -> Result<(Draft, Project), Error> {
+    async fn validated_draft(&self, text: &str) -> Result<(DraftFile, Project), Error> {
         let (source, files) = (&self.source, &self.source.files);
-        let draft = source.target.draft(text, files)?;
-        let validated = source.compose.validate(files, draft.path(), text).await?;
+        let draft = source.target.write_draft(text, files)?;
+        let validated = source
+            .compose
+            .validate_override(files, draft.path(), text)
+            .await?;
         Ok((draft, validated))
     }
 
@@ -427,7 +441,7 @@ impl PlanInputs {
     pub async fn commit(
         &self,
         plan: &Plan<'_>,
-        draft: Draft,
+        draft: DraftFile,
         agent: &impl Cluster,
     ) -> Result<Vec<HomeChange>, Error> {
         // Record the new data homes before writing the override file. Once the file lists a
@@ -438,7 +452,7 @@ impl PlanInputs {
             moved.push(agent.choose_home(&service, host, reason, false).await?);
         }
         if let Some(mut sent) = self.source.sent.clone() {
-            sent.adopt_copies(&plan.placement.services)?;
+            sent.mark_copies_in_use(&plan.placement.services)?;
         }
         self.source.target.replace_with(draft)?;
         for (container, policy) in plan.resumed_containers() {
@@ -474,15 +488,15 @@ fn config_fingerprints(manifest: &Manifest) -> Vec<String> {
 /// Fails if `docker` and the agent use different Docker daemons. Passes if the agent does not
 /// report its daemon.
 pub async fn require_same_daemon(docker: &DockerClient, agent: &impl Cluster) -> Result<(), Error> {
-    if let Ok(EngineIdentity { identity }) = agent.engine().await {
-        engine::require_engine(docker, &identity).await?;
+    if let Ok(EngineIdentity { identity }) = agent.daemon_identity().await {
+        engine::require_daemon_identity(docker, &identity).await?;
     }
     Ok(())
 }
 
 /// Prints the checks that fail for the first time. They end the command, unless `--force` overrides
 /// them.
-fn enforce(
+fn enforce_checks(
     plan: &mut Plan<'_>,
     failed_checks: Vec<FailedCheck>,
     options: &DeployOptions,
@@ -511,7 +525,7 @@ fn enforce(
     for check in failed_checks {
         plan.placement.override_check(check.id);
     }
-    accept_copies(plan);
+    record_forced_copies(plan);
     Ok(())
 }
 

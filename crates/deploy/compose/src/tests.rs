@@ -434,7 +434,7 @@ fn differences_from_one_host_are_named() {
     ] {
         let (project, cluster) = (project(json!({ "web": {}, "other": other })), cluster(&[]));
         let plan = Plan::new(&project, names(chosen), None, &cluster, &[]);
-        let notes = crate::plan::differences::notes(&plan).concat();
+        let notes = crate::plan::differences::multi_host_notes(&plan).concat();
         assert!(notes.contains(expected), "{notes}");
         assert_eq!(notes.is_empty(), expected.is_empty(), "{notes}");
     }
@@ -448,7 +448,7 @@ fn stand_ins_take_no_fixed_address() {
     );
     let describe = |project: &mut Project, described: &Value| {
         let network = project.networks.entry("net".into()).or_default();
-        network.add_description(&serde_json::from_value(described.clone()).unwrap());
+        network.add_inspected_details(&serde_json::from_value(described.clone()).unwrap());
     };
     let pool = json!({ "Subnet": "10.0.0.0/29", "Gateway": "10.0.0.1" });
     let mut described = json!({ "Driver": "bridge", "IPAM": { "Config": [pool] } });
@@ -469,7 +469,11 @@ fn stand_ins_take_no_fixed_address() {
     describe(&mut project, &described);
     let cluster = cluster(&[]);
     let plan = Plan::new(&project, names("web"), None, &cluster, &[]);
-    assert!(addresses::StandInAddresses::assign(&plan).check().is_err());
+    assert!(
+        addresses::StandInAddresses::assign(&plan)
+            .check_exhaustion()
+            .is_err()
+    );
 }
 
 /// One failed check for each code that version 0.4.0 has, with the sentence that it stores.
@@ -530,9 +534,11 @@ fn overruled_objections_pass_to_and_from_the_sentences_of_0_4_0() {
         placement.override_check(check);
         let overridden_sentences = format!(r#""insisted":["{sentence}"]"#);
         assert!(
-            placement.header().contains(&overridden_sentences),
+            placement
+                .override_file_header()
+                .contains(&overridden_sentences),
             "{}",
-            placement.header()
+            placement.override_file_header()
         );
     }
 }
@@ -557,8 +563,8 @@ fn objection_stays_overruled_in_other_words_but_not_with_other_subjects() {
 /// settings after an upgrade.
 #[test]
 fn override_files_of_released_versions_are_read_and_written() {
-    let projects = BTreeMap::from_iter(sys::release_fixtures::files("compose.json"));
-    for (release, recorded) in sys::release_fixtures::files("compose.override.yaml") {
+    let projects = BTreeMap::from_iter(sys::release_fixtures::fixture_files("compose.json"));
+    for (release, recorded) in sys::release_fixtures::fixture_files("compose.override.yaml") {
         let project = Project::parse(&projects[&release]).unwrap();
         let (previous, mut cluster) = (
             Placement::from_override_file(&recorded).unwrap(),

@@ -53,7 +53,7 @@ impl Baseline {
         if run.exit_code.is_none() && self.behaviour == Behaviour::Recycling {
             return ExitVerdict::Expected;
         }
-        if !run.is_clean() {
+        if !run.did_work_and_succeeded() {
             return ExitVerdict::Crash;
         }
         // The duration is unknown only if Docker has discarded the start event, which takes a
@@ -87,7 +87,7 @@ impl Baseline {
 
     /// Derives a new baseline from a container that is not failing. `self` is the baseline of the
     /// previous deploy.
-    pub(super) fn observe(&self, container: &DeployedContainer) -> Self {
+    pub(super) fn next_from_container(&self, container: &DeployedContainer) -> Self {
         let recycling = |run_time: Duration| Self {
             behaviour: Behaviour::Recycling,
             run_seconds: run_time.as_secs(),
@@ -99,7 +99,9 @@ impl Baseline {
             Some(restart) if container.state == RunState::Restarting => {
                 recycling(restart.ran_for())
             }
-            Some(restart) if restart.last_run.is_clean() || is_in_restart_loop(container) => {
+            Some(restart)
+                if restart.last_run.did_work_and_succeeded() || is_in_restart_loop(container) =>
+            {
                 recycling(restart.ran_for().max(container.uptime))
             }
             // The container has not yet run long enough to reach its usual exit.

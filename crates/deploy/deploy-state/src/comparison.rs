@@ -42,7 +42,7 @@ impl DeployRecord {
                 baseline: service.baseline.clone(),
                 containers: own.iter().map(describe).collect(),
                 difference: service.difference(&own, is_deploying),
-                warning: own.iter().find_map(|own| service.warning(own)),
+                warning: own.iter().find_map(|own| service.container_warning(own)),
                 calls: service.error_limit.map(|error_limit| CallCount {
                     error_limit,
                     ..CallCount::default()
@@ -66,7 +66,10 @@ impl DesiredService {
         // Surplus stopped containers are harmless if enough others are running.
         new.sort_by_key(|container| container.is_stopped());
         new.truncate(self.goal.replicas);
-        if let Some(failure) = new.iter().find_map(|own| self.failure(own, is_done)) {
+        if let Some(failure) = new
+            .iter()
+            .find_map(|own| self.container_failure(own, is_done))
+        {
             return Some(failure);
         }
         let (kind, text) = match (old.iter().find(|old| !old.is_stopped()), new.len()) {
@@ -99,7 +102,11 @@ impl DesiredService {
         })
     }
 
-    fn failure(&self, container: &DeployedContainer, is_done: bool) -> Option<Difference> {
+    fn container_failure(
+        &self,
+        container: &DeployedContainer,
+        is_done: bool,
+    ) -> Option<Difference> {
         let (kind, fault) = match container.state {
             RunState::Stopped(Some(0)) if is_done => return None,
             RunState::Stopped(Some(code)) => (
@@ -121,10 +128,10 @@ impl DesiredService {
             ),
             RunState::Running | RunState::Restarting => return None,
         };
-        Some(difference(container, kind, &fault))
+        Some(container_difference(container, kind, &fault))
     }
 
-    fn warning(&self, container: &DeployedContainer) -> Option<Difference> {
+    fn container_warning(&self, container: &DeployedContainer) -> Option<Difference> {
         let is_suspicious = self.classify_restart(container) == ExitVerdict::Suspicious;
         (is_suspicious && !self.is_outdated(container)).then(|| restart_loop_difference(container))
     }
@@ -148,8 +155,8 @@ impl DesiredService {
             return container.has_crashed();
         }
         let last_run = container.restart.unwrap_or_default().last_run;
-        let may_have_crashed =
-            self.is_unproven || (last_run.exit_code.is_some() && !last_run.is_clean());
+        let may_have_crashed = self.is_unproven
+            || (last_run.exit_code.is_some() && !last_run.did_work_and_succeeded());
         container.state == RunState::Unhealthy
             || (may_have_crashed && self.classify_restart(container) == ExitVerdict::Crash)
             // A container that has just restarted may not listen yet.
@@ -157,7 +164,11 @@ impl DesiredService {
     }
 }
 
-fn difference(container: &DeployedContainer, kind: DifferenceKind, fault: &str) -> Difference {
+fn container_difference(
+    container: &DeployedContainer,
+    kind: DifferenceKind,
+    fault: &str,
+) -> Difference {
     Difference {
         kind,
         container: Some(container.id.clone()),
@@ -171,5 +182,5 @@ fn restart_loop_difference(container: &DeployedContainer) -> Difference {
     let exit = describe_run(&last_run);
     let seconds = restart.ran_for().as_secs_f64();
     let fault = format!("{exit} after {seconds:.1} s and was restarted");
-    difference(container, DifferenceKind::Restarting, &fault)
+    container_difference(container, DifferenceKind::Restarting, &fault)
 }

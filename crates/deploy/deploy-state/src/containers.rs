@@ -13,7 +13,7 @@ use docker::{
 
 use discovery::docker::{
     compose, project,
-    stop::{KILLED, SIGNAL_CODES},
+    stop::{SIGKILL_EXIT_CODE, SIGNAL_EXIT_CODES},
 };
 
 #[derive(Debug, Clone, Default)]
@@ -85,7 +85,7 @@ impl DeployedContainer {
         let RunState::Stopped(Some(code)) = self.state else {
             return false;
         };
-        code != 0 && (self.is_out_of_memory || !SIGNAL_CODES.contains(&code))
+        code != 0 && (self.is_out_of_memory || !SIGNAL_EXIT_CODES.contains(&code))
     }
 }
 
@@ -94,20 +94,20 @@ impl DeployedContainer {
 ///
 /// # Errors
 /// Fails if the Docker daemon does not respond.
-pub async fn containers(
+pub async fn list_deployed_containers(
     client: &DockerClient,
     projects: &[&str],
     history: HistoryDepth,
     remembered: &(dyn Fn(&str) -> Option<LastRun> + Sync),
 ) -> Result<Vec<DeployedContainer>, EngineError> {
     let mut found = Vec::new();
-    for container in client.list_labelled(compose::PROJECT).await? {
+    for container in client.list_labelled(compose::PROJECT_LABEL).await? {
         let label = |name| container.label(name).unwrap_or_default().to_owned();
-        let project = label(compose::PROJECT);
+        let project = label(compose::PROJECT_LABEL);
         if compose::is_one_off(&container) || !projects.contains(&&*project) {
             continue;
         }
-        let is_stand_in = container.label(project::STAND_IN).is_some();
+        let is_stand_in = container.label(project::STAND_IN_LABEL).is_some();
         let image = container.image_id.as_deref().unwrap_or_default();
         let mut deployed = DeployedContainer {
             id: short_id(&container.id).to_owned(),
@@ -116,22 +116,22 @@ pub async fn containers(
             service: if is_stand_in {
                 String::new()
             } else {
-                label(compose::SERVICE)
+                label(compose::SERVICE_LABEL)
             },
             image: short_id(image.trim_start_matches("sha256:")).to_owned(),
-            is_restored: container.label(project::SNAPSHOT).is_some(),
+            is_restored: container.label(project::SNAPSHOT_LABEL).is_some(),
             state: run_state(&container),
             ..DeployedContainer::default()
         };
         let needs_details = match deployed.state {
             _ if history == HistoryDepth::None => false,
-            RunState::Stopped(code) => code == Some(KILLED),
+            RunState::Stopped(code) => code == Some(SIGKILL_EXIT_CODE),
             RunState::Restarting => true,
-            _ => history == HistoryDepth::Complete || container.is_new(),
+            _ => history == HistoryDepth::Complete || container.is_up_under_a_minute(),
         };
         if needs_details
             && !is_stand_in
-            && let Ok(described) = client.describe(&container.id).await
+            && let Ok(described) = client.inspect_full(&container.id).await
         {
             if deployed.is_stopped() {
                 deployed.is_out_of_memory = described.state.is_out_of_memory == Some(true);
@@ -149,7 +149,7 @@ pub async fn containers(
 
 /// Returns the projects that still have an unused network. `down` would have removed the network,
 /// whereas `docker rm` leaves it.
-pub async fn with_unused_network<'a>(
+pub async fn projects_with_unused_network<'a>(
     client: &DockerClient,
     projects: &[&'a str],
 ) -> BTreeSet<&'a str> {
@@ -161,7 +161,7 @@ pub async fn with_unused_network<'a>(
     for network in client.networks().await.unwrap_or_default() {
         if let Some(project) = projects
             .iter()
-            .find(|name| network.label(compose::PROJECT) == Some(name))
+            .find(|name| network.label(compose::PROJECT_LABEL) == Some(name))
             && client
                 .network(&network.name)
                 .await

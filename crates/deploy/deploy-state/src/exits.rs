@@ -6,15 +6,15 @@
 
 use std::{collections::HashMap, convert::Infallible, sync::Mutex, time::Duration};
 
-use discovery::docker::{compose::ONE_OFF, project};
+use discovery::docker::{compose::ONE_OFF_LABEL, project};
 use docker::{DockerClient, EngineError, EngineEvent, EventAction, LastRun, RunTracker, short_id};
 use sys::lock;
 use tokio::time::sleep;
 
 /// Delay before the next subscription after a failure.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of tracked containers. Only reached if removal events are lost.
-const CONTAINERS_MAX: usize = 16_384;
+const TRACKED_CONTAINERS_MAX: usize = 16_384;
 
 /// The last run of each deployed container, keyed by short container ID.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl ExitTracker {
 
     /// Follows Docker's events forever. Calls `finished` with the name of each service whose
     /// container exits with code 0 on its own.
-    pub(super) async fn follow<F: Future<Output = ()>>(
+    pub(super) async fn follow_events<F: Future<Output = ()>>(
         &self,
         mut client: DockerClient,
         finished: impl Fn(String) -> F,
@@ -37,7 +37,7 @@ impl ExitTracker {
         loop {
             let Err(error) = self.subscribe(&mut client, &mut since, &finished).await;
             tracing::debug!(%error, "cannot follow the exits of deployed containers");
-            sleep(RETRY_DELAY).await;
+            sleep(RESUBSCRIBE_DELAY).await;
         }
     }
 
@@ -47,15 +47,17 @@ impl ExitTracker {
         since: &mut Option<i64>,
         finished: &impl Fn(String) -> F,
     ) -> Result<Infallible, EngineError> {
-        client.negotiate().await?;
-        let mut events = client.run_events_of_labelled(project::NAME, *since).await?;
+        client.negotiate_api_version().await?;
+        let mut events = client
+            .run_events_of_labelled(project::SERVICE_NAME_LABEL, *since)
+            .await?;
         loop {
             let event = events.next().await?;
             *since = event.at.map(|at| at.saturating_add(1)).max(*since);
-            if let Some(id) = self.apply(&event)
-                && let Ok(container) = client.describe(id).await
-                && container.config.label(ONE_OFF) != Some("True")
-                && let Some(service) = container.config.label(project::NAME)
+            if let Some(id) = self.record_event(&event)
+                && let Ok(container) = client.inspect_full(id).await
+                && container.config.label(ONE_OFF_LABEL) != Some("True")
+                && let Some(service) = container.config.label(project::SERVICE_NAME_LABEL)
             {
                 finished(service.to_owned()).await;
             }
@@ -63,13 +65,13 @@ impl ExitTracker {
     }
 
     /// Records an event. Returns the container's ID if it has just exited with code 0 on its own.
-    fn apply<'event>(&self, event: &'event EngineEvent) -> Option<&'event str> {
+    fn record_event<'event>(&self, event: &'event EngineEvent) -> Option<&'event str> {
         let mut trackers = lock(&self.0);
         let id = match &event.action {
             EventAction::Started(id)
             | EventAction::Signalled { id, .. }
             | EventAction::OutOfMemory(id)
-            | EventAction::Ended(id)
+            | EventAction::Exited(id)
             | EventAction::Failed { id, .. } => id,
             EventAction::Removed(id) => {
                 trackers.remove(short_id(id));
@@ -77,7 +79,7 @@ impl ExitTracker {
             }
             _ => return None,
         };
-        if trackers.len() >= CONTAINERS_MAX {
+        if trackers.len() >= TRACKED_CONTAINERS_MAX {
             trackers.clear();
         }
         let tracker = trackers.entry(short_id(id).to_owned()).or_default();
@@ -96,19 +98,21 @@ mod tests {
         let exits = ExitTracker::default();
         let finishes = |action, seconds: i64| {
             let at = Some(seconds * 1_000_000_000);
-            exits.apply(&EngineEvent { action, at }).is_some()
+            exits.record_event(&EngineEvent { action, at }).is_some()
         };
         let id = || "a".to_owned();
         assert!(!finishes(EventAction::Started(id()), 0));
         assert_eq!(exits.last_run("a"), None);
-        assert!(finishes(EventAction::Ended(id()), 28));
+        assert!(finishes(EventAction::Exited(id()), 28));
         assert!(!finishes(EventAction::Started(id()), 29));
         let last_run = exits.last_run("a").unwrap();
-        assert!(last_run.is_clean() && last_run.duration == Some(Duration::from_secs(28)));
+        assert!(
+            last_run.did_work_and_succeeded() && last_run.duration == Some(Duration::from_secs(28))
+        );
 
         let signal = Some(15);
         assert!(!finishes(EventAction::Signalled { id: id(), signal }, 30));
-        assert!(!finishes(EventAction::Ended(id()), 31));
+        assert!(!finishes(EventAction::Exited(id()), 31));
         assert!(!finishes(EventAction::Removed(id()), 32));
         assert_eq!(exits.last_run("a"), None);
     }

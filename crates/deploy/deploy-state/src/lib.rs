@@ -19,6 +19,6 @@ mod types;
 pub use self::{
     baseline::{Baseline, ExitVerdict},
     record::DeployRecord,
-    store::{DEPLOY_TIMEOUT, DeployStore, ENGINE_TIMEOUT},
+    store::{DOCKER_TIMEOUT, DOCKER_TIMEOUT_DURING_DEPLOY, DeployStore},
     types::*,
 };

@@ -72,7 +72,7 @@ impl DesiredService {
             || (container.is_restored && !outdated.is_empty())
     }
 
-    fn accept(&mut self, containers: &[&DeployedContainer]) {
+    fn mark_passed(&mut self, containers: &[&DeployedContainer]) {
         self.goal.outdated.clear();
         self.images = containers.iter().map(|own| own.image.clone()).collect();
         self.passes_check |= containers
@@ -105,7 +105,8 @@ impl DesiredService {
             _ if containers.iter().any(|own| self.is_failing(own)) => Behaviour::Failing.into(),
             Some(first) => {
                 let restarted = containers.iter().find(|own| own.restart.is_some());
-                self.baseline.observe(restarted.unwrap_or(first))
+                self.baseline
+                    .next_from_container(restarted.unwrap_or(first))
             }
             None => Behaviour::Absent.into(),
         };
@@ -166,7 +167,7 @@ impl DeployRecord {
             } => {
                 for (name, service) in &mut self.services {
                     if services.contains(name) && service.goal.replicas > 0 {
-                        service.accept(&containers_of_service(containers, name));
+                        service.mark_passed(&containers_of_service(containers, name));
                         service.progress = DeployProgress::Passed;
                         service.error_limit = error_limit.or(service.error_limit);
                     }
@@ -207,7 +208,7 @@ impl DeployRecord {
 
     /// Records that a service has exited with code 0 on its own. Returns whether the record
     /// changed.
-    pub fn note_finished(&mut self, qualified: &str) -> bool {
+    pub fn mark_finished(&mut self, qualified: &str) -> bool {
         let mut services = self.services.values_mut();
         let service =
             services.find(|service| service.goal.qualified == qualified && service.goal.may_finish);
@@ -248,7 +249,7 @@ impl DeployRecord {
                 ..DesiredService::default()
             };
             if !service.goal.has_work {
-                service.accept(&own);
+                service.mark_passed(&own);
                 service.progress = DeployProgress::Unchanged;
             }
             self.services.insert(name, service);

@@ -14,7 +14,7 @@ use routes::View;
 use serde::{Deserialize, Serialize};
 use sys::{
     files::state_file::{RetentionPolicy, StateDirectory, StateFile},
-    task::blocking,
+    task::run_blocking_work,
 };
 use tokio::{
     sync::{Mutex, Notify, watch},
@@ -26,7 +26,7 @@ use crate::{
     exits::ExitTracker,
 };
 
-const FILE: StateFile = StateFile {
+const DEPLOYS_FILE: StateFile = StateFile {
     name: "deploys.json",
     version: 1,
     bytes_max: 16 << 20,
@@ -36,9 +36,9 @@ const FILE: StateFile = StateFile {
 /// Maximum number of projects. The oldest deploy is forgotten.
 const PROJECTS_MAX: usize = 128;
 /// Timeout for Docker requests while another member or a metrics scrape is waiting.
-pub const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for Docker requests during a deploy, when the daemon may be busy.
-pub const DEPLOY_TIMEOUT: Duration = Duration::from_secs(10);
+pub const DOCKER_TIMEOUT_DURING_DEPLOY: Duration = Duration::from_secs(10);
 
 /// Content of `deploys.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ impl DeployStore {
         directory: StateDirectory,
     ) -> Self {
         let source = directory.clone();
-        let records = blocking(move || source.load_json(FILE)).await;
+        let records = run_blocking_work(move || source.load_json(DEPLOYS_FILE)).await;
         Self {
             views_rx,
             docker,
@@ -86,15 +86,15 @@ impl DeployStore {
         if self.records.lock().await.deploys.is_empty() {
             self.changed.notified().await;
         }
-        let finished = |service| self.note_finished(service);
-        Box::pin(self.exits.follow(client, finished)).await;
+        let finished = |service| self.record_finished_service(service);
+        Box::pin(self.exits.follow_events(client, finished)).await;
     }
 
-    async fn note_finished(&self, service: String) {
+    async fn record_finished_service(&self, service: String) {
         let mut records = self.records.lock().await;
         let mut deploys = records.deploys.iter_mut();
-        if deploys.any(|record| record.note_finished(&service)) {
-            self.directory.save_json(FILE, &*records).await;
+        if deploys.any(|record| record.mark_finished(&service)) {
+            self.directory.save_json(DEPLOYS_FILE, &*records).await;
         }
     }
 
@@ -105,9 +105,12 @@ impl DeployStore {
             Some(DeployEvent::Began(_)) => HistoryDepth::Complete,
             _ => HistoryDepth::None,
         };
-        let containers = timeout(DEPLOY_TIMEOUT, self.containers(&[project], history))
-            .await
-            .ok()??;
+        let containers = timeout(
+            DOCKER_TIMEOUT_DURING_DEPLOY,
+            self.containers(&[project], history),
+        )
+        .await
+        .ok()??;
         let mut records = self.records.lock().await;
         let known = records
             .deploys
@@ -124,7 +127,7 @@ impl DeployStore {
         records.deploys.insert(0, record);
         records.deploys.truncate(PROJECTS_MAX);
         self.changed.notify_one();
-        Some(self.directory.save_json(FILE, &*records).await)
+        Some(self.directory.save_json(DEPLOYS_FILE, &*records).await)
     }
 
     /// Returns the recorded hosts of one project, or of all projects.
@@ -169,7 +172,7 @@ impl DeployStore {
                 .iter()
                 .all(|container| container.project != *name)
         });
-        let emptied = containers::with_unused_network(client, &projects).await;
+        let emptied = containers::projects_with_unused_network(client, &projects).await;
         let mut statuses = Vec::new();
         for (record, is_deploying) in records.iter().zip(deploying) {
             let own =
@@ -185,13 +188,15 @@ impl DeployStore {
 
     /// Returns the images of the running services. Skips the Docker request if this host has no
     /// project.
-    pub async fn images(&self) -> Option<Vec<ServiceImage>> {
+    pub async fn running_images(&self) -> Option<Vec<ServiceImage>> {
         let catalog = self.views_rx.borrow().catalog.clone();
         let own = catalog.hosts.get(&*catalog.hostname);
-        let has_project =
-            own.is_some_and(|own| own.live().any(|record| record.traits.is_in_project()));
+        let has_project = own.is_some_and(|own| {
+            own.live_records()
+                .any(|record| record.traits.is_in_project())
+        });
         match self.docker.clone().filter(|_| has_project) {
-            Some(client) => timeout(ENGINE_TIMEOUT, Box::pin(images::running_images(&client)))
+            Some(client) => timeout(DOCKER_TIMEOUT, Box::pin(images::running_images(&client)))
                 .await
                 .ok()?
                 .ok(),
@@ -213,7 +218,7 @@ impl DeployStore {
             return Some(Vec::new());
         };
         let remembered = |id: &str| self.exits.last_run(id);
-        let mut containers = Box::pin(containers::containers(
+        let mut containers = Box::pin(containers::list_deployed_containers(
             &client,
             projects,
             history,
@@ -223,7 +228,7 @@ impl DeployStore {
         .ok()?;
         let catalog = self.views_rx.borrow().catalog.clone();
         let own = catalog.hosts.get(&*catalog.hostname);
-        for record in own.iter().flat_map(|own| own.live()) {
+        for record in own.iter().flat_map(|own| own.live_records()) {
             // The health check of a standby fails by design, so ignore its status.
             if let Some(container) = containers
                 .iter_mut()
@@ -253,9 +258,9 @@ mod tests {
 
     #[test]
     fn files_of_releases_open_whole() {
-        sys::release_fixtures::assert_state_survives(FILE, |directory| {
-            let records: Records = directory.load_json(FILE).unwrap();
-            FILE.encode(&records)
+        sys::release_fixtures::assert_state_survives(DEPLOYS_FILE, |directory| {
+            let records: Records = directory.load_json(DEPLOYS_FILE).unwrap();
+            DEPLOYS_FILE.encode(&records)
         });
     }
 }

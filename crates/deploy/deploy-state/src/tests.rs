@@ -75,7 +75,7 @@ fn stopped_worker_differs_unless_it_finished_by_itself() {
         ),
         ""
     );
-    assert!(record.note_finished("shop/worker"));
+    assert!(record.mark_finished("shop/worker"));
     assert_eq!(
         difference(&record, &stopped) + &difference(&record, &[]),
         ""
@@ -265,7 +265,7 @@ fn recycling_service_is_remembered_until_a_container_outlasts_its_runs() {
 #[test]
 fn finished_service_stays_so_although_a_listing_shows_it_running() {
     let mut record = deployed();
-    assert!(record.note_finished("shop/worker"));
+    assert!(record.mark_finished("shop/worker"));
     let passed = DeployEvent::Passed {
         services: vec!["worker".into()],
         error_limit: None,

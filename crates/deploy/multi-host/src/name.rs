@@ -9,20 +9,20 @@ use problem::Problem;
 use crate::{
     plan::Host,
     project::{
-        Checkout, NameSource, References, Settings, references::NAME_VARIABLE,
-        settings::project_name,
+        Checkout, ComposeReferences, NameSource, Settings, references::PROJECT_NAME_VARIABLE,
+        settings::normalize_project_name,
     },
 };
 
 /// Returns an error if the user's shell selects another project than the checkout does.
 pub fn conflict_with_shell(checkout: &Checkout) -> Option<Problem> {
-    let value = std::env::var(NAME_VARIABLE).ok()?;
+    let value = std::env::var(PROJECT_NAME_VARIABLE).ok()?;
     let project = &checkout.references.name;
-    (!value.is_empty() && project_name(&value) != *project).then(|| {
+    (!value.is_empty() && normalize_project_name(&value) != *project).then(|| {
         Problem::failed(
             "file",
             format!(
-                "{NAME_VARIABLE} is {value:?} in this shell, but this command acts on the project \
+                "{PROJECT_NAME_VARIABLE} is {value:?} in this shell, but this command acts on the project \
                  {project:?}"
             ),
         )
@@ -90,13 +90,13 @@ pub fn conflict_on_host(root: &Path, manifest: &Manifest, reads_override: bool) 
     let find = |files: &[String]| {
         let mut settings = Settings::default();
         settings.files = files.to_vec();
-        References::find(root, &settings, &|_| true).ok()
+        ComposeReferences::find(root, &settings, &|_| true).ok()
     };
     let plain = find(&[]).or_else(|| find(&manifest.files))?;
     let project = &manifest.project;
     let cause = match plain.name_source {
         _ if plain.name == *project => return None,
-        NameSource::EnvFile => format!("its .env sets {NAME_VARIABLE}"),
+        NameSource::EnvFile => format!("its .env sets {PROJECT_NAME_VARIABLE}"),
         _ if reads_override => return None,
         _ => "Compose does not read sidecar's override file by itself".to_owned(),
     };

@@ -25,7 +25,7 @@ use crate::{
 
 #[test]
 fn every_key_of_sidecar_yaml_keeps_its_meaning() {
-    for (release, text) in release_fixtures::files("sidecar.yaml") {
+    for (release, text) in release_fixtures::fixture_files("sidecar.yaml") {
         let settings = Settings::parse(&release, &text);
         assert_eq!(settings.errors, []);
         assert_eq!(settings.name.as_deref(), Some("shop"));
@@ -59,7 +59,7 @@ fn every_key_of_sidecar_yaml_keeps_its_meaning() {
 
 #[test]
 fn project_directory_opens_whole_and_its_unfinished_change_can_be_applied_and_rolled_back() {
-    for (release, recorded) in release_fixtures::paths("deployed") {
+    for (release, recorded) in release_fixtures::fixture_paths("deployed") {
         let home = tempfile::tempdir().unwrap();
         let root = home.path().join("shop");
         let copied = Command::new("cp")
@@ -130,7 +130,7 @@ fn assert_response_round_trips(request: &Request, answer: String) {
 fn every_message_of_a_session_is_read_and_written_whole() {
     /// The number of requests that 0.6.0 has.
     const REQUEST_KINDS: usize = 16;
-    for (release, text) in release_fixtures::files("sessions") {
+    for (release, text) in release_fixtures::fixture_files("sessions") {
         let (mut request, mut kinds) = (Request::Describe, HashSet::new());
         for line in text.lines() {
             match line.split_once(' ').unwrap() {

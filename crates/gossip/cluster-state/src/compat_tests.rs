@@ -18,7 +18,7 @@ fn recorded(kind: &str) -> Vec<Bytes> {
         true => Bytes::from(text),
         false => HEXLOWER.decode(text.as_bytes()).unwrap().into(),
     };
-    release_fixtures::gossip(kind)
+    release_fixtures::gossip_messages(kind)
         .into_iter()
         .map(payload)
         .collect()
@@ -77,7 +77,7 @@ fn metadata_is_read_and_written_byte_for_byte() {
     for (release, fields) in earlier {
         let text = format!(r#"{{"ClusterName":"lab","State":"Running","Generation":1{fields}}}"#);
         let meta = MemberMeta::parse(text.as_bytes());
-        assert_eq!(meta.release().unwrap().number, release);
+        assert_eq!(meta.agent_version().unwrap().number, release);
         assert_eq!(meta.encode().unwrap(), text);
     }
     for payload in recorded("metadata") {

@@ -36,7 +36,7 @@ impl memberlist::Delegate for CatalogDelegate {
             return Bytes::new();
         }
         let snapshot = self.view_rx.borrow().catalog.clone();
-        Bytes::from(json::encode_replica(&snapshot))
+        Bytes::from(json::encode_push_pull_state(&snapshot))
     }
 
     fn initial_state(&self, peer: Option<&Member>, join: bool) -> Bytes {
@@ -64,7 +64,7 @@ impl memberlist::Delegate for CatalogDelegate {
         anti_entropy::reply(&snapshot, theirs, SystemTime::now().into())
     }
 
-    fn secret_reply(&self, theirs: &Bytes) -> Option<Bytes> {
+    fn reply_to_encrypted_query(&self, theirs: &Bytes) -> Option<Bytes> {
         self.responder.respond(QueryTopic::Keys, theirs)
     }
 
@@ -74,7 +74,7 @@ impl memberlist::Delegate for CatalogDelegate {
     }
 
     fn long_poll(&self, theirs: &Bytes) -> Option<BoxFuture<'_, bool>> {
-        self.feed.hold(theirs)
+        self.feed.hold_long_poll(theirs)
     }
 
     fn initial_state_without_table(&self, peer: &Member, members: u64) -> Option<Bytes> {
@@ -91,7 +91,12 @@ impl memberlist::Delegate for CatalogDelegate {
         let snapshot = self.view_rx.borrow().catalog.clone();
         let reply = self.responder.reply(&snapshot, theirs);
         reply.or_else(|| {
-            anti_entropy::brief_reply(&snapshot, theirs, SystemTime::now().into(), members)
+            anti_entropy::reply_without_member_table(
+                &snapshot,
+                theirs,
+                SystemTime::now().into(),
+                members,
+            )
         })
     }
 }

@@ -55,7 +55,7 @@ impl InventoryReader {
     }
 
     /// Asks all agents, this one included.
-    pub async fn collect(&self, project: &str) -> Inventories {
+    pub async fn collect_from_all_hosts(&self, project: &str) -> Inventories {
         let catalog = self.views_rx.borrow().catalog.clone();
         let mut members = self.gossip.members();
         members.retain(|member| {
@@ -65,28 +65,28 @@ impl InventoryReader {
             inventory: project.to_owned(),
         };
         let mut inventories = Inventories::default();
-        inventories.add(
+        inventories.add_response(
             catalog.hostname.to_string(),
             self.local_inventory(project).await,
         );
         for (member, answer) in
             peer_query::query_members(&self.gossip, &catalog.hostname, members, &question).await
         {
-            inventories.add(member.name, answer.ok().flatten());
+            inventories.add_response(member.name, answer.ok().flatten());
         }
         for (name, _) in catalog.departed.iter().filter(|(_, host)| host.is_dead()) {
-            inventories.add(name.to_string(), None);
+            inventories.add_response(name.to_string(), None);
         }
         inventories
     }
 
-    /// Returns the [identity](inventory::identity) of this host's Docker daemon; empty if it is
-    /// unknown.
-    pub async fn engine_identity(&self) -> Vec<String> {
+    /// Returns the [identity](inventory::daemon_identity) of this host's Docker daemon; empty if it
+    /// is unknown.
+    pub async fn docker_daemon_identity(&self) -> Vec<String> {
         if !self.watches_docker() {
             return Vec::new();
         }
-        let identity = inventory::identity(&self.endpoint, &self.resolver).await;
+        let identity = inventory::daemon_identity(&self.endpoint, &self.resolver).await;
         identity.unwrap_or_default()
     }
 
@@ -112,13 +112,13 @@ impl InventoryReader {
 
 #[cfg(test)]
 mod tests {
-    use sys::release_fixtures::{assert_messages_survive, gossip};
+    use sys::release_fixtures::{assert_messages_survive, gossip_messages};
 
     use super::*;
 
     #[test]
     fn messages_of_releases_are_read_and_written_whole() {
-        assert_messages_survive::<InventoryQuery>(gossip("inventory-question"));
-        assert_messages_survive::<Option<Inventory>>(gossip("inventory-answer"));
+        assert_messages_survive::<InventoryQuery>(gossip_messages("inventory-question"));
+        assert_messages_survive::<Option<Inventory>>(gossip_messages("inventory-answer"));
     }
 }

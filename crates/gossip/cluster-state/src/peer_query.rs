@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Maximum number of members queried concurrently.
-const CONCURRENT_MAX: usize = 32;
+const CONCURRENT_QUERIES_MAX: usize = 32;
 
 /// The kind of a query. It determines the wire message and the handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,14 +84,14 @@ impl QueryTopic {
     }
 
     /// Whether the content of a [`Message::Query`] is of this topic.
-    fn has_key_of(self, question: &[u8]) -> bool {
+    fn matches_first_json_key(self, question: &[u8]) -> bool {
         // The first string of a JSON object is its first key.
         let first = question.split(|byte| *byte == b'"').nth(1);
         matches!(self.transport(), Transport::Query(keys) if keys.iter().any(|key| Some(key.as_bytes()) == first))
     }
 
     /// Returns the feature that a member needs to handle queries of this topic.
-    fn feature(self) -> Feature {
+    fn required_feature(self) -> Feature {
         match self {
             Self::Reach => Feature::ReachTests,
             Self::History => Feature::History,
@@ -136,7 +136,7 @@ pub async fn query_members<Q: PeerQuery>(
 ) -> Vec<(Member, Result<Q::Response, JoinError>)> {
     let body = &question.encode();
     let answers = stream::iter(members).map(|member| async move {
-        let result = if MemberMeta::parse(&member.meta).supports(Q::TOPIC.feature()) {
+        let result = if MemberMeta::parse(&member.meta).supports(Q::TOPIC.required_feature()) {
             let answer = send_query(
                 gossip,
                 from,
@@ -147,14 +147,17 @@ pub async fn query_members<Q: PeerQuery>(
             );
             answer.await.and_then(decode)
         } else {
-            Err(unsupported())
+            Err(unsupported_query_error())
         };
         if let Err(error) = &result {
             debug!(peer = member.name, question = ?Q::TOPIC, %error, "no answer");
         }
         (member, result)
     });
-    answers.buffer_unordered(CONCURRENT_MAX).collect().await
+    answers
+        .buffer_unordered(CONCURRENT_QUERIES_MAX)
+        .collect()
+        .await
 }
 
 /// Queries the agent at `address`, which need not be a member.
@@ -193,7 +196,7 @@ async fn send_query(
             Transport::Reach => Message::Reach { address: body },
             Transport::Query(_) => {
                 debug_assert!(
-                    topic.has_key_of(&body),
+                    topic.matches_first_json_key(&body),
                     "{topic:?} lacks the key of a question"
                 );
                 Message::Query { question: body }
@@ -208,30 +211,30 @@ async fn send_query(
             Ok((_, Message::Reached { report: answer } | Message::QueryAnswer { answer })) => {
                 Ok(answer)
             }
-            _ => Err(malformed()),
+            _ => Err(malformed_response_error()),
         }
     };
-    timeout(within, answer).await.map_err(|_| timed_out())?
+    timeout(within, answer).await.map_err(|_| timeout_error())?
 }
 
 fn decode<T: DeserializeOwned>(answer: Bytes) -> Result<T, JoinError> {
     // The parser's message is dropped: it may quote a secret.
-    serde_json::from_slice(&answer).map_err(|_| malformed())
+    serde_json::from_slice(&answer).map_err(|_| malformed_response_error())
 }
 
 /// Returns the error for a member that runs other software, or a version without this query.
-pub fn unsupported() -> JoinError {
+pub fn unsupported_query_error() -> JoinError {
     JoinError::new(
         JoinErrorKind::Unsupported,
         "its version does not support this request",
     )
 }
 
-pub(crate) fn malformed() -> JoinError {
+pub(crate) fn malformed_response_error() -> JoinError {
     JoinError::new(JoinErrorKind::Malformed, "malformed response")
 }
 
-pub(crate) fn timed_out() -> JoinError {
+pub(crate) fn timeout_error() -> JoinError {
     JoinError::new(JoinErrorKind::Timeout, "no answer in time")
 }
 
@@ -289,7 +292,9 @@ impl QueryResponder {
                 )?,
             },
             (_, Message::Query { question }) => Message::QueryAnswer {
-                answer: self.find_handler(&|topic| topic.has_key_of(&question))?(&question)?,
+                answer: self.find_handler(&|topic| topic.matches_first_json_key(&question))?(
+                    &question,
+                )?,
             },
             _ => return None,
         };
@@ -327,7 +332,7 @@ mod tests {
             ("traffic-question", "Traffic"),
             ("departed-question", "Departures"),
         ] {
-            for question in sys::release_fixtures::gossip(kind) {
+            for question in sys::release_fixtures::gossip_messages(kind) {
                 assert_eq!(answer(question).unwrap(), topic);
             }
         }

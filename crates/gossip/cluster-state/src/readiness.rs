@@ -25,58 +25,65 @@ use tracing::{debug, warn};
 pub const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for discovery and the first health checks after the join: a Docker daemon that is down,
 /// or a container that takes a minute to start, must not keep a host from routing.
-const CHECKS_TIMEOUT: Duration = Duration::from_secs(3);
+const FIRST_CHECKS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum and maximum wait for other agents that restart at the same time. The minimum equals
 /// memberlist's shortest suspicion timeout.
-const PEERS_RETURN_MIN: Duration = Duration::from_secs(5);
-pub(crate) const PEERS_RETURN_MAX: Duration = Duration::from_secs(15);
+const PEER_RESTART_WAIT_MIN: Duration = Duration::from_secs(5);
+pub(crate) const PEER_RESTART_WAIT_MAX: Duration = Duration::from_secs(15);
 /// Time allowed for finishing an exchange that a peer has started.
-const EXCHANGE_TIME: Duration = Duration::from_millis(300);
+const EXCHANGE_GRACE_PERIOD: Duration = Duration::from_millis(300);
 
 /// Readiness condition that is pending until the first join was attempted.
-pub(crate) const JOIN: &str = "join";
+pub(crate) const JOIN_CONDITION: &str = "join";
 /// Readiness condition that is pending while other agents may be restarting together with this one.
-pub(crate) const PEERS: &str = "restarting peers";
+pub(crate) const RESTARTING_PEERS_CONDITION: &str = "restarting peers";
 /// Readiness condition that is pending until the members were asked for a newer homes table (which
 /// host holds each service's data).
-const HOMES: &str = "homes of data";
+const DATA_HOMES_CONDITION: &str = "homes of data";
 /// Readiness condition that is pending until the ports that stopped containers publish are known.
-pub(crate) const PUBLISHED: &str = "published ports";
+pub(crate) const PUBLISHED_PORTS_CONDITION: &str = "published ports";
 
 /// Returns the pending condition if this host has not yet synced the homes table (which host holds
 /// each service's data) with the members. Until then it could route callers to outdated data.
-pub(crate) fn pending_homes(host: &LocalHost, catalog: &Snapshot) -> Option<&'static str> {
+pub(crate) fn pending_homes_condition(
+    host: &LocalHost,
+    catalog: &Snapshot,
+) -> Option<&'static str> {
     let has_data = || catalog.services().any(|record| record.traits.needs_home());
-    (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(HOMES)
+    (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(DATA_HOMES_CONDITION)
 }
 
 /// Waits until the first join was attempted and restarting peers have had time to return. Returns
 /// `false` if the writer exits first.
 pub(crate) async fn wait_for_first_join(views_rx: &mut watch::Receiver<Arc<View>>) -> bool {
     let is_joined = |view: &Arc<View>| {
-        !view
-            .pending_steps
-            .iter()
-            .any(|part| [View::START, JOIN, PEERS].contains(part))
+        !view.pending_steps.iter().any(|part| {
+            [
+                View::PENDING_START,
+                JOIN_CONDITION,
+                RESTARTING_PEERS_CONDITION,
+            ]
+            .contains(part)
+        })
     };
     views_rx.wait_for(is_joined).await.is_ok()
 }
 
 /// Tracks the wait for agents that restart together with this one. Pure.
 #[derive(Debug)]
-pub(crate) struct ReturningPeers {
+pub(crate) struct RestartingPeersWait {
     started: Instant,
     pub(crate) until: Instant,
     members: usize,
     was_joined: bool,
 }
 
-impl ReturningPeers {
+impl RestartingPeersWait {
     pub(crate) fn new(started: Instant) -> Self {
         Self {
             started,
-            until: started + PEERS_RETURN_MIN,
+            until: started + PEER_RESTART_WAIT_MIN,
             members: 0,
             was_joined: false,
         }
@@ -95,13 +102,14 @@ impl ReturningPeers {
             // If the records arrived as part of the join, it has already waited for all of them.
             // Otherwise allow time for the rest of the exchange.
             let rest = if self.was_joined {
-                EXCHANGE_TIME
+                EXCHANGE_GRACE_PERIOD
             } else {
                 Duration::ZERO
             };
             self.until = self.until.min(now + rest);
         } else if members > self.members {
-            self.until = (now + CHECKS_TIMEOUT).clamp(self.until, self.started + PEERS_RETURN_MAX);
+            self.until = (now + FIRST_CHECKS_TIMEOUT)
+                .clamp(self.until, self.started + PEER_RESTART_WAIT_MAX);
         }
         (self.members, self.was_joined) = (members, joined);
         now >= self.until
@@ -132,7 +140,7 @@ impl ReadinessGate {
     /// conditions that are still pending.
     pub(crate) fn update(&mut self, progress: &StartupProgress, now: Instant) -> Vec<&'static str> {
         if self.checks_until.is_none() && progress.joined {
-            self.checks_until = Some(now + CHECKS_TIMEOUT);
+            self.checks_until = Some(now + FIRST_CHECKS_TIMEOUT);
         }
         let mut awaited = progress.pending.clone();
         // After routing has started, an unknown instance is a new one.
@@ -160,12 +168,12 @@ impl ReadinessGate {
 }
 
 /// Readiness condition that is pending while the cluster rejects this host or has expelled it.
-pub const ADMISSION: &str = "admission to the cluster";
+pub const ADMISSION_CONDITION: &str = "admission to the cluster";
 
 /// Publishes the pending conditions for `/ready`: the startup steps, the proxy if it has not
-/// applied the newest routes, [`View::CHANGES`] if the catalog is stale, and [`ADMISSION`] if this
-/// host is excluded from its cluster.
-pub async fn publish(
+/// applied the newest routes, [`View::PENDING_CATALOG_SYNC`] if the catalog is stale, and
+/// [`ADMISSION_CONDITION`] if this host is excluded from its cluster.
+pub async fn publish_pending_conditions(
     mut view_rx: watch::Receiver<Arc<View>>,
     mut following_rx: watch::Receiver<bool>,
     mut is_current_rx: watch::Receiver<bool>,
@@ -180,10 +188,10 @@ pub async fn publish(
             awaited.push("proxy");
         }
         if !*is_current_rx.borrow_and_update() {
-            awaited.push(View::CHANGES);
+            awaited.push(View::PENDING_CATALOG_SYNC);
         }
         if *is_excluded_rx.borrow_and_update() {
-            awaited.push(ADMISSION);
+            awaited.push(ADMISSION_CONDITION);
         }
         ready_tx.send_if_modified(|current| std::mem::replace(current, awaited.clone()) != awaited);
         tokio::select! {
@@ -256,7 +264,7 @@ mod tests {
         let (view_tx, view_rx) = watch::channel(Arc::new(view.clone()));
         let (ready_tx, mut ready_rx) = watch::channel(Vec::new());
         let (following_tx, following_rx) = watch::channel(false);
-        let task = tokio::spawn(publish(
+        let task = tokio::spawn(publish_pending_conditions(
             view_rx,
             following_rx,
             watch::channel(true).1,
@@ -282,7 +290,7 @@ mod tests {
     /// Returns the end of the wait, in ms after a start with a join at 10 ms.
     fn end_of_wait(members_at: &[u64], old_records_at: u64) -> Option<u64> {
         let start = Instant::now();
-        let mut peers = ReturningPeers::new(start);
+        let mut peers = RestartingPeersWait::new(start);
         (0..60_000).find(|at| {
             let members = members_at.iter().filter(|since| *since <= at).count();
             peers.is_over(

@@ -88,7 +88,7 @@ pub(super) fn member(name: &str, number: usize, meta: impl Into<Bytes>) -> Membe
         meta: meta.into(),
         incarnation: 1,
         state: NodeState::Alive,
-        versions: Versions::OURS,
+        versions: Versions::SUPPORTED,
         silent_since: None,
     }
 }

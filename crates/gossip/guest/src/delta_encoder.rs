@@ -77,12 +77,12 @@ impl DeltaEncoder {
         news
     }
 
-    fn allows(&self, record: &Service) -> bool {
+    fn allows_record(&self, record: &Service) -> bool {
         self.welcome.only.allows(record)
     }
 
     /// Returns a record without the names of other services that the guest may not see.
-    fn visible(&self, record: &Service) -> Service {
+    fn redact_record(&self, record: &Service) -> Service {
         let mut visible = record.clone();
         if record
             .project()
@@ -96,8 +96,10 @@ impl DeltaEncoder {
     fn add_records(&self, news: &mut Update, catalog: &Snapshot) {
         for difference in catalog.changes_since(&self.catalog) {
             // Filter both sides: a static instance may keep its ID but change its name.
-            let before = difference.before.filter(|record| self.allows(record));
-            let after = difference.after.filter(|record| self.allows(record));
+            let before = difference
+                .before
+                .filter(|record| self.allows_record(record));
+            let after = difference.after.filter(|record| self.allows_record(record));
             match (before, after) {
                 (Some(before), Some(after)) if !after.differs_materially(before) => {}
                 (_, Some(after)) => news.records.extend(self.encode(after)),
@@ -110,12 +112,15 @@ impl DeltaEncoder {
     }
 
     fn encode(&self, record: &Service) -> Option<Box<RawValue>> {
-        RawValue::from_string(json::encode_service(&self.visible(record))).ok()
+        RawValue::from_string(json::encode_service(&self.redact_record(record))).ok()
     }
 
     fn silent_hosts(&self, catalog: &Snapshot) -> Vec<SilentEntry> {
         let hosts = catalog.silent.iter().map(|(name, host)| {
-            let allowed = host.instances.iter().filter(|record| self.allows(record));
+            let allowed = host
+                .instances
+                .iter()
+                .filter(|record| self.allows_record(record));
             SilentEntry {
                 name: name.to_string(),
                 address: host.address,
@@ -128,10 +133,13 @@ impl DeltaEncoder {
 
     fn dead_hosts(&self, catalog: &Snapshot) -> Vec<DepartedHost> {
         let hosts = catalog.departed.values().map(|host| {
-            let allowed = host.instances.iter().filter(|record| self.allows(record));
+            let allowed = host
+                .instances
+                .iter()
+                .filter(|record| self.allows_record(record));
             DepartedHost {
                 instances: allowed
-                    .map(|record| Arc::new(self.visible(record)))
+                    .map(|record| Arc::new(self.redact_record(record)))
                     .collect(),
                 ..host.without_instances()
             }

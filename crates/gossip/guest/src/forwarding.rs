@@ -35,7 +35,12 @@ pub struct MemberPort {
 
 impl GuestOutputs {
     /// Assigns local ports to `forwards` on the member `hostname`, and publishes their routes.
-    pub fn forward(&self, hostname: &str, forwards: &[PortForward], services: &[MemberService]) {
+    pub fn publish_forwards(
+        &self,
+        hostname: &str,
+        forwards: &[PortForward],
+        services: &[MemberService],
+    ) {
         let (offers, offered) = ports_and_routes(hostname, services);
         let LocalPorts {
             mut ports,
@@ -123,7 +128,7 @@ fn ports_and_routes<'a>(
 fn remove_loops(routes: &mut Routes) {
     for by_port in [&mut routes.by_port, &mut routes.udp] {
         for (port, route) in &by_port.clone() {
-            let own = SocketAddr::new(GuestPublisher::BIND, *port);
+            let own = SocketAddr::new(GuestPublisher::BIND_ADDRESS, *port);
             if route.instances().any(|endpoint| endpoint.address == own) {
                 by_port.remove(port);
             }

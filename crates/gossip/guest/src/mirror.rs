@@ -62,7 +62,7 @@ impl ClusterMirror {
                 meta: entry.meta.into(),
                 incarnation: 0,
                 state: NodeState::Alive,
-                versions: Versions::OURS,
+                versions: Versions::SUPPORTED,
                 silent_since: None,
             };
             self.members.insert(entry.name, member);
@@ -83,7 +83,7 @@ impl ClusterMirror {
         for key in &news.deleted {
             self.records.remove(key);
         }
-        for record in decode(&news.records) {
+        for record in decode_records(&news.records) {
             let key = (record.hostname.clone(), record.id.clone());
             // Reuse an equal previous record: readers detect changes by pointer.
             let same = earlier
@@ -95,12 +95,12 @@ impl ClusterMirror {
     }
 
     /// Returns the members that serve guests.
-    pub(crate) fn servers(&self) -> impl Iterator<Item = &Member> {
+    pub(crate) fn guest_serving_members(&self) -> impl Iterator<Item = &Member> {
         self.members.values().filter(|member| serves_guests(member))
     }
 
     /// Returns the member with this name, if it serves guests.
-    pub(crate) fn server(&self, name: &str) -> Option<&Member> {
+    pub(crate) fn guest_serving_member(&self, name: &str) -> Option<&Member> {
         self.members
             .get(name)
             .filter(|member| serves_guests(member))
@@ -153,7 +153,7 @@ impl ClusterMirror {
         for entry in &self.silent {
             let host = SilentHost {
                 address: entry.address,
-                instances: decode(&entry.records).map(Arc::new).collect(),
+                instances: decode_records(&entry.records).map(Arc::new).collect(),
                 stage: match entry.is_confirmed {
                     true => SilenceStage::Confirmed,
                     false => SilenceStage::Alleged,
@@ -169,7 +169,7 @@ impl ClusterMirror {
 }
 
 /// Decodes the records, skipping any that this version cannot read.
-fn decode(records: &[Box<RawValue>]) -> impl Iterator<Item = Service> {
+fn decode_records(records: &[Box<RawValue>]) -> impl Iterator<Item = Service> {
     let texts = records.iter().map(|text| text.get().as_bytes());
     texts.filter_map(|text| json::decode_service(text).ok())
 }

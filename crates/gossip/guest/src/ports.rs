@@ -12,10 +12,10 @@ use problem::{Problem, shell_quote};
 use routes::{PortKey, Route, Routes};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use sys::text::{format_list, suggest::similar};
+use sys::text::{format_list, suggest::similar_names};
 
 /// Lowest port that can be bound without privileges on most systems.
-const UNPRIVILEGED_MIN: u16 = 1024;
+const UNPRIVILEGED_PORT_MIN: u16 = 1024;
 
 /// An argument of `sidecar connect`: `[LOCAL:]SERVICE[:PORT]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -152,7 +152,7 @@ impl GuestPort {
         Some(match self.state {
             PortState::Served => return None,
             PortState::Unasked => problem.because("it was not requested").run(match port {
-                ..UNPRIVILEGED_MIN => elsewhere(),
+                ..UNPRIVILEGED_PORT_MIN => elsewhere(),
                 _ => connect(""),
             }),
             PortState::Down => problem
@@ -171,7 +171,7 @@ impl GuestPort {
 /// Returns a local port to suggest in place of one that cannot be opened.
 fn suggest_port(port: u16) -> u16 {
     match port {
-        ..UNPRIVILEGED_MIN => port + 8000,
+        ..UNPRIVILEGED_PORT_MIN => port + 8000,
         _ => port.checked_add(10_000).unwrap_or_else(|| port - 10_000),
     }
 }
@@ -193,11 +193,15 @@ pub(crate) fn ports_by_service(snapshot: &Snapshot) -> PortsByService<'_> {
         existing.filter(|instance| !instance.is_tombstone() || snapshot.is_down(instance))
     {
         let ports = offers.entry(&instance.name).or_default();
-        for port in instance.port_list().iter().filter(|port| port.is_offered()) {
+        for port in instance
+            .port_list()
+            .iter()
+            .filter(|port| port.is_routable())
+        {
             let Some(protocol) = port.protocol() else {
                 continue;
             };
-            let (number, kind) = match port.is_named() {
+            let (number, kind) = match port.is_routed_by_name() {
                 true => (port.port, PortKind::Named),
                 false => (port.service_port, PortKind::ServicePort),
             };
@@ -390,7 +394,7 @@ impl<'a> LocalPorts<'a> {
 
 /// Adds the services that a user may have meant by `name` to a `detail`.
 fn with_suggestions(detail: &str, name: &str, offers: &PortsByService<'_>) -> String {
-    let meant = similar(name, &Vec::from_iter(offers.keys().copied()));
+    let meant = similar_names(name, &Vec::from_iter(offers.keys().copied()));
     match meant.is_empty() {
         true => detail.to_owned(),
         false => format!("{detail}; did you mean {}?", format_list(meant)),

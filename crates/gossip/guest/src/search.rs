@@ -22,15 +22,15 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::mirror::ClusterMirror;
 
 /// Timeout for connecting, and again for the handshake and hello messages.
-const STEP_TIMEOUT: Duration = Duration::from_secs(4);
+const CONNECT_STEP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time between two rounds of connection attempts. Rounds overlap, because a SYN sent before the
 /// network came back is not retransmitted soon enough.
-const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+const CONNECT_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of addresses tried per round, and the head start of each over the next.
-const ROUND_ATTEMPTS: usize = 4;
+const ATTEMPTS_PER_ROUND: usize = 4;
 const ATTEMPT_STAGGER: Duration = Duration::from_millis(100);
 /// Maximum number of hosts that are tested at a time, and the time until a failed test is repeated.
-const PROBES_MAX: usize = 16;
+const CONCURRENT_PROBES_MAX: usize = 16;
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// A connection that a member has accepted.
@@ -47,7 +47,7 @@ pub(crate) struct GuestConnection {
     pub(crate) setup_time: Duration,
 }
 
-type Attempts =
+type ConnectAttempts =
     FuturesUnordered<BoxFuture<'static, (Address, Result<GuestConnection, ConnectError>)>>;
 
 /// Finds a member that accepts this guest.
@@ -74,7 +74,7 @@ impl MemberSearch {
         }
     }
 
-    fn attempt(
+    fn connect_attempt(
         &self,
         address: Address,
         purpose: GuestPurpose,
@@ -87,11 +87,12 @@ impl MemberSearch {
             let connecting = async {
                 let began = Instant::now();
                 let tcp = dialer
-                    .connect(&address, Deadline::after(STEP_TIMEOUT))
+                    .connect(&address, Deadline::after(CONNECT_STEP_TIMEOUT))
                     .await;
                 let tcp = tcp.map_err(io::Error::other)?;
                 let (address, source) = (tcp.peer_addr()?, tcp.local_addr()?.ip());
-                let greeted = timeout(STEP_TIMEOUT, guest.connect(tcp, purpose, &expelled)).await;
+                let greeted =
+                    timeout(CONNECT_STEP_TIMEOUT, guest.connect(tcp, purpose, &expelled)).await;
                 let (transport, member) = greeted.map_err(io::Error::from)??;
                 Ok(GuestConnection {
                     transport,
@@ -117,8 +118,8 @@ impl MemberSearch {
         let expelled = mirror
             .map(|mirror| mirror.expelled.clone())
             .unwrap_or_default();
-        let mut candidates = self.candidates(mirror);
-        let mut attempts = Attempts::new();
+        let mut candidates = self.candidate_addresses(mirror);
+        let mut attempts = ConnectAttempts::new();
         // The latest error of each seed.
         let mut errors = BTreeMap::<String, ConnectError>::new();
         let mut reporter = Reporter::default();
@@ -126,9 +127,9 @@ impl MemberSearch {
             let (address, outcome) = tokio::select! {
                 Some(ended) = attempts.next() => ended,
                 () = sleep_until(self.next_round) => {
-                    self.next_round = Instant::now() + ROUND_INTERVAL;
-                    for (position, address) in (0..).zip(self.round(&mut candidates)) {
-                        attempts.push(self.attempt(address, GuestPurpose::Follow, ATTEMPT_STAGGER * position, expelled.clone()));
+                    self.next_round = Instant::now() + CONNECT_ROUND_INTERVAL;
+                    for (position, address) in (0..).zip(self.next_round_addresses(&mut candidates)) {
+                        attempts.push(self.connect_attempt(address, GuestPurpose::Follow, ATTEMPT_STAGGER * position, expelled.clone()));
                     }
                     continue;
                 }
@@ -165,8 +166,10 @@ impl MemberSearch {
     }
 
     /// Returns the addresses to try besides the last one.
-    fn candidates(&self, mirror: Option<&ClusterMirror>) -> VecDeque<Address> {
-        let members = mirror.into_iter().flat_map(ClusterMirror::servers);
+    fn candidate_addresses(&self, mirror: Option<&ClusterMirror>) -> VecDeque<Address> {
+        let members = mirror
+            .into_iter()
+            .flat_map(ClusterMirror::guest_serving_members);
         let members = members.map(|member| address_of(member.addr));
         let others = members.filter(|address| !self.seeds.contains(address));
         let all = self.seeds.iter().cloned().chain(others);
@@ -175,9 +178,9 @@ impl MemberSearch {
     }
 
     /// Returns the addresses of the next round: the last one, and the others in turn.
-    fn round(&self, candidates: &mut VecDeque<Address>) -> Vec<Address> {
+    fn next_round_addresses(&self, candidates: &mut VecDeque<Address>) -> Vec<Address> {
         let mut round = Vec::from_iter(self.last.clone());
-        let count = candidates.len().min(ROUND_ATTEMPTS - round.len());
+        let count = candidates.len().min(ATTEMPTS_PER_ROUND - round.len());
         round.extend(candidates.iter().take(count).cloned());
         candidates.rotate_left(count);
         round
@@ -234,25 +237,27 @@ enum ProbeResult {
 
 /// Probes of the hosts that have instances, for the duration of one connection to a member.
 #[derive(Debug, Default)]
-pub(crate) struct Probes {
+pub(crate) struct HostProbes {
     /// Probe results, by `host:port`.
     reach: HashMap<String, ProbeResult>,
-    running: Attempts,
+    running: ConnectAttempts,
 }
 
-impl Probes {
+impl HostProbes {
     /// Starts the probes that are due. The connected `member` is skipped.
     pub(crate) fn start(&mut self, search: &MemberSearch, mirror: &ClusterMirror, member: &str) {
         let now = Instant::now();
         self.reach
             .retain(|_, reach| !matches!(reach, ProbeResult::Unreachable(until) if *until <= now));
-        let hosts = mirror.servers();
+        let hosts = mirror.guest_serving_members();
         for host in hosts.filter(|host| host.name != member && mirror.has_instance_on(&host.name)) {
             let address = address_of(host.addr);
-            if self.running.len() < PROBES_MAX && !self.reach.contains_key(&address.authority()) {
+            if self.running.len() < CONCURRENT_PROBES_MAX
+                && !self.reach.contains_key(&address.authority())
+            {
                 self.reach.insert(address.authority(), ProbeResult::Testing);
                 let expelled = mirror.expelled.clone();
-                self.running.push(search.attempt(
+                self.running.push(search.connect_attempt(
                     address,
                     GuestPurpose::Probe,
                     Duration::ZERO,
@@ -278,7 +283,7 @@ impl Probes {
     /// Returns the address of a host if the guest reaches it there, and the host still serves
     /// guests.
     pub(crate) fn direct_address(&self, mirror: &ClusterMirror, name: &str) -> Option<SocketAddr> {
-        let host = mirror.server(name)?;
+        let host = mirror.guest_serving_member(name)?;
         let reach = self.reach.get(&address_of(host.addr).authority())?;
         matches!(reach, ProbeResult::Host(found) if found == name).then_some(host.addr)
     }

@@ -27,7 +27,7 @@ use crate::{
 /// Maximum number of connections. Further guests turn to other members.
 const CONNECTIONS_MAX: usize = 1024;
 /// Guest connections may use at most one in this many of the agent's file descriptors.
-const DESCRIPTOR_SHARE: usize = 4;
+const FILE_DESCRIPTOR_DIVISOR: usize = 4;
 /// Timeout for sending the hello message, which fits into any socket buffer.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without a report after which a guest counts as gone. It may be receiving all records
@@ -54,15 +54,15 @@ pub struct GuestServer {
 impl GuestServer {
     /// Serves guests until the keys stop accepting connections.
     pub async fn run(self, mut guests_rx: mpsc::Receiver<IncomingGuest>) {
-        let connections_max =
-            CONNECTIONS_MAX.min(sys::process::descriptors::limit() / DESCRIPTOR_SHARE);
+        let connections_max = CONNECTIONS_MAX
+            .min(sys::process::descriptors::open_files_limit() / FILE_DESCRIPTOR_DIVISOR);
         let mut tasks = JoinSet::new();
         while let Some(incoming) = guests_rx.recv().await {
             while tasks.try_join_next().is_some() {}
             let (server, has_room) = (self.clone(), tasks.len() < connections_max);
             sys::task::spawn_in(&mut tasks, async move {
                 let guest = incoming.fingerprint();
-                if let Err(error) = server.receive(incoming, has_room).await {
+                if let Err(error) = server.handle_incoming_guest(incoming, has_room).await {
                     debug!(guest = guest.short(), %error, "the call of a guest has ended");
                 }
             });
@@ -74,7 +74,11 @@ impl GuestServer {
         self.views_rx.borrow().is_routing && *self.is_current_rx.borrow()
     }
 
-    async fn receive(self, incoming: IncomingGuest, has_room: bool) -> io::Result<()> {
+    async fn handle_incoming_guest(
+        self,
+        incoming: IncomingGuest,
+        has_room: bool,
+    ) -> io::Result<()> {
         let greeting = incoming.send_hello(&self.store, has_room && self.is_current());
         let Some(mut connection) = timeout(HELLO_TIMEOUT, greeting).await?? else {
             return Ok(());

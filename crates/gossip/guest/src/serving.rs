@@ -7,7 +7,7 @@ use std::{
 };
 
 use catalog::{Change, LocalHost, Snapshot, Timestamp, TunnelTrust};
-use keys::guest_line::GuestLine;
+use keys::guest_line::GuestJoinLine;
 use memberlist::Member;
 use proxy::builtin::{ListenError, ListenState, PlaneStatus};
 use routes::{Endpoint, Route, RouteDeriver, Routes, View};
@@ -70,7 +70,7 @@ impl GuestOutputs {
             views_tx: no_view(),
             plane_views_tx: no_view(),
             members_tx: watch::Sender::default(),
-            pending_tx: watch::Sender::new(vec![View::CHANGES]),
+            pending_tx: watch::Sender::new(vec![View::PENDING_CATALOG_SYNC]),
             changes: SharedJournal::new(Journal::new(changes_max)),
             intended_tx: watch::Sender::default(),
         }
@@ -101,14 +101,14 @@ pub struct GuestPublisher {
 
 impl GuestPublisher {
     /// Address of the local ports.
-    pub const BIND: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    pub const BIND_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
     /// Secondary address of the local ports, which most clients try first for `localhost`.
-    pub const SECONDARY_BIND: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
+    pub const SECONDARY_BIND_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
     /// Creates the publisher for the guest with this join line.
-    pub fn new(line: &GuestLine, forwards: Vec<PortForward>, outputs: GuestOutputs) -> Self {
+    pub fn new(line: &GuestJoinLine, forwards: Vec<PortForward>, outputs: GuestOutputs) -> Self {
         let host = LocalHost {
-            bind: Some(Self::BIND),
+            bind: Some(Self::BIND_ADDRESS),
             tunnel_keys: vec![line.pass_key()],
             tunnel_trust: TunnelTrust {
                 host_key: Some(line.host_key()),
@@ -141,7 +141,7 @@ impl GuestPublisher {
             .map_or(link.address, |member| member.addr);
         let deriver = self
             .deriver
-            .get_or_insert_with(|| RouteDeriver::for_host_at(advertised.ip()).quiet());
+            .get_or_insert_with(|| RouteDeriver::for_host_at(advertised.ip()).with_quiet_logging());
         let routes = deriver.derive(&catalog, &self.host);
 
         let only = &mirror.welcome.only;
@@ -205,7 +205,9 @@ impl GuestPublisher {
 
     /// Marks the state as possibly out of date.
     pub(crate) fn mark_disconnected(&self) {
-        self.outputs.pending_tx.send_replace(vec![View::CHANGES]);
+        self.outputs
+            .pending_tx
+            .send_replace(vec![View::PENDING_CATALOG_SYNC]);
         self.outputs.intended_tx.send_modify(|intended| {
             if let Some((_, status)) = intended {
                 status.member = None;
@@ -254,17 +256,18 @@ impl StatusReader {
         let plane = self.plane_rx.borrow().clone();
         for port in &mut status.ports {
             let local = port.local_port.filter(|_| port.state == PortState::Served);
-            let listener = local.and_then(|local| plane.of_protocol(port.protocol()).get(&local));
+            let listener =
+                local.and_then(|local| plane.ports_of_protocol(port.protocol()).get(&local));
             let Some((local, listener)) = local.zip(listener) else {
                 continue;
             };
             if let ListenState::Failed(error) = &listener.listen {
-                (port.state, port.detail) = failure(error);
+                (port.state, port.detail) = port_state_for_error(error);
             } else if listener.is_twin_taken {
                 port.detail = format!(
                     "localhost:{local} is used by another program, at {}: use {}:{local}",
-                    GuestPublisher::SECONDARY_BIND,
-                    GuestPublisher::BIND
+                    GuestPublisher::SECONDARY_BIND_ADDRESS,
+                    GuestPublisher::BIND_ADDRESS
                 );
             }
         }
@@ -292,7 +295,7 @@ impl StatusReader {
     }
 }
 
-fn failure(error: &ListenError) -> (PortState, String) {
+fn port_state_for_error(error: &ListenError) -> (PortState, String) {
     match error {
         ListenError::InUse { address } => {
             let detail = format!("port {} is taken by another program", address.port());

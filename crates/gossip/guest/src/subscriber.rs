@@ -18,15 +18,15 @@ use traffic::{GuestCalls, HostTraffic};
 use crate::{
     messages::{GuestReport, REPORT_INTERVAL, REPORTED_SERVICES_MAX, TRANSFER_TIMEOUT, Update},
     mirror::ClusterMirror,
-    search::{GuestConnection, MemberSearch, Probes},
+    search::{GuestConnection, HostProbes, MemberSearch},
     serving::{GuestPublisher, MemberLink},
 };
 
 /// How often to check for a clock jump or a network change. The checks send no traffic.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between two checks means that the machine was asleep. The monotonic clock may
 /// stop during sleep.
-const SLEEP_MIN: Duration = Duration::from_secs(3);
+const SUSPEND_GAP_MIN: Duration = Duration::from_secs(3);
 /// Timeout for a reply, on top of the time that connection setup took.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -109,7 +109,7 @@ impl Subscriber {
             if std::mem::take(&mut are_paths_doubtful) {
                 self.paths.recheck_connections();
             }
-            let Err(loss) = self.follow(&mut connection, &mut mirror).await;
+            let Err(loss) = self.follow_member(&mut connection, &mut mirror).await;
             self.serving.mark_disconnected();
             let member = connection.member;
             match loss {
@@ -125,7 +125,7 @@ impl Subscriber {
         }
     }
 
-    async fn follow(
+    async fn follow_member(
         &mut self,
         connection: &mut GuestConnection,
         mirror: &mut Option<ClusterMirror>,
@@ -145,13 +145,13 @@ impl Subscriber {
             info!(member, %address, "following a member");
         }
 
-        let mut probes = Probes::default();
+        let mut probes = HostProbes::default();
         let mut reporting = ReportState {
             sent: Instant::now(),
             is_answered: true,
             open: Vec::new(),
         };
-        let (mut looks, mut looked) = (interval(CHECK_INTERVAL), SystemTime::now());
+        let (mut looks, mut looked) = (interval(CONNECTION_CHECK_INTERVAL), SystemTime::now());
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_changed = true;
         loop {
@@ -174,8 +174,8 @@ impl Subscriber {
                     check_connection(connection, &reporting, std::mem::replace(&mut looked, SystemTime::now()))?;
                     if reporting.is_answered && reporting.sent.elapsed() >= REPORT_INTERVAL {
                         report = Some(GuestReport::default());
-                        self.traffic.refresh();
-                        self.paths.trim();
+                        self.traffic.request_sample();
+                        self.paths.close_long_idle_connections();
                         probes.start(&self.search, mirror, &connection.member);
                     }
                 }
@@ -191,7 +191,12 @@ impl Subscriber {
         }
     }
 
-    fn publish(&mut self, mirror: &ClusterMirror, connection: &GuestConnection, probes: &Probes) {
+    fn publish(
+        &mut self,
+        mirror: &ClusterMirror,
+        connection: &GuestConnection,
+        probes: &HostProbes,
+    ) {
         let link = MemberLink {
             member: &connection.member,
             address: connection.address,
@@ -215,7 +220,7 @@ fn check_connection(
     reporting: &ReportState,
     looked: SystemTime,
 ) -> Result<(), Disconnect> {
-    if looked.elapsed().is_ok_and(|pause| pause >= SLEEP_MIN) {
+    if looked.elapsed().is_ok_and(|pause| pause >= SUSPEND_GAP_MIN) {
         return Err(Disconnect::Network("this machine was asleep"));
     }
     if source_towards(connection.address.ip()) != Some(connection.source) {

@@ -4,10 +4,10 @@
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use catalog::{
-    Author, CatalogState, ClaimState, ExpiryPolicy, GuestScope, Now, Port, PortAccess, Service,
-    Status, Tags, Timestamp,
+    CatalogState, ClaimState, ExpiryPolicy, GuestScope, Now, Port, PortAccess, RecordAuthor,
+    Service, Status, Tags, Timestamp,
 };
-use keys::guest_line::GuestLine;
+use keys::guest_line::GuestJoinLine;
 use routes::View;
 use tokio::sync::watch;
 
@@ -77,7 +77,7 @@ impl Pair {
         let forwards = forwards
             .split_whitespace()
             .map(|forward| forward.parse().unwrap());
-        let line = GuestLine::new(String::new(), Vec::new()).unwrap();
+        let line = GuestJoinLine::new(String::new(), Vec::new()).unwrap();
         let serving = GuestPublisher::new(&line, forwards.collect(), outputs);
         let mut pair = Self {
             state: CatalogState::new("member", "lab"),
@@ -108,7 +108,7 @@ impl Pair {
         self.state
             .member_up(&record.hostname, ExpiryPolicy::Membership, now);
         self.state
-            .apply(Service { updated, ..record }, Author::Own, now)
+            .apply(Service { updated, ..record }, RecordAuthor::Own, now)
             .unwrap();
     }
 
@@ -263,10 +263,10 @@ fn guest_waits_for_a_silent_primary_as_long_as_its_member() {
     assert_eq!(host_in_use(&mut pair), "far");
     let now = pair.now();
     pair.state
-        .begin_silence("far", DIRECT.parse().unwrap(), now);
+        .mark_host_silent("far", DIRECT.parse().unwrap(), now);
     pair.state.member_down("far", now);
     assert_eq!(host_in_use(&mut pair), "far");
-    pair.state.end_silence("far");
+    pair.state.unmark_host_silent("far");
     assert_eq!(host_in_use(&mut pair), "near");
 }
 
@@ -288,7 +288,7 @@ fn ports_on_a_member_lead_to_its_proxy_and_never_to_themselves() {
     ];
     let outputs = GuestOutputs::new(1);
     let forwards = ["mail", "25:mail", "shop/db", "web"].map(|forward| forward.parse().unwrap());
-    outputs.forward("member", &forwards, &services);
+    outputs.publish_forwards("member", &forwards, &services);
     let status = outputs
         .status_reader(watch::channel(Arc::default()).1)
         .status();

@@ -15,7 +15,7 @@ use crate::{Event, History, merge::HostHistory, recorder::check_failure_text};
 /// Maximum number of events in a response.
 pub const EVENTS_MAX: usize = 1000;
 /// Maximum number of agents that are asked.
-const HOSTS_MAX: usize = 256;
+const QUERIED_HOSTS_MAX: usize = 256;
 /// Timeout for a peer's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -120,13 +120,15 @@ impl ClusterHistory {
         let members = self.gossip.as_ref().map(Handle::members);
         let mut members = members.unwrap_or_default();
         members.retain(|member| *member.name != *snapshot.hostname);
-        let left_out = members.split_off(members.len().min(HOSTS_MAX));
+        let left_out = members.split_off(members.len().min(QUERIED_HOSTS_MAX));
         let mut collected = CollectedHistories {
             reports: vec![own],
             unanswered: left_out.into_iter().map(|member| member.name).collect(),
         };
         let request = PeerHistoryQuery::History(question.clone());
-        for (Member { name: from, .. }, answer) in self.ask(snapshot, members, &request).await {
+        for (Member { name: from, .. }, answer) in
+            self.query_agents(snapshot, members, &request).await
+        {
             match answer {
                 Ok(PeerHistoryResponse::History(events)) => {
                     collected.reports.push(HostHistory { from, events });
@@ -153,13 +155,17 @@ impl ClusterHistory {
         let member = self.gossip.as_ref()?.member(host)?;
         let (host, id) = (host.clone(), id.clone());
         let question = PeerHistoryQuery::Failure { host, id };
-        match self.ask(snapshot, vec![member], &question).await.pop()? {
+        match self
+            .query_agents(snapshot, vec![member], &question)
+            .await
+            .pop()?
+        {
             (_, Ok(PeerHistoryResponse::Failure(evidence))) => evidence,
             _ => None,
         }
     }
 
-    async fn ask(
+    async fn query_agents(
         &self,
         snapshot: &Snapshot,
         members: Vec<Member>,
@@ -245,8 +251,8 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_survive, gossip};
-        assert_messages_survive::<PeerHistoryQuery>(gossip("history-question"));
-        assert_messages_survive::<PeerHistoryResponse>(gossip("history-answer"));
+        use sys::release_fixtures::{assert_messages_survive, gossip_messages};
+        assert_messages_survive::<PeerHistoryQuery>(gossip_messages("history-question"));
+        assert_messages_survive::<PeerHistoryResponse>(gossip_messages("history-answer"));
     }
 }

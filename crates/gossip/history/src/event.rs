@@ -139,7 +139,7 @@ impl Event {
     }
 
     /// The ID of the instance, if the event is about one.
-    pub fn instance(&self) -> Option<&str> {
+    pub fn instance_id(&self) -> Option<&str> {
         match &self.incident {
             Incident::Instance { id, .. } => Some(id),
             Incident::Host { .. } | Incident::Roster { .. } | Incident::Home { .. } => None,
@@ -185,7 +185,7 @@ pub(crate) mod tests {
         let (wall, monotonic) = (record.updated, Instant::now());
         match state.apply(
             record,
-            catalog::Author::Peer,
+            catalog::RecordAuthor::Peer,
             catalog::Now { wall, monotonic },
         ) {
             Ok(catalog::MergeOutcome::New(Some(change))) => change,

@@ -7,7 +7,7 @@ use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile};
 
 use crate::{Event, History, store::EVENTS_MAX};
 
-const FILE: StateFile = StateFile {
+const HISTORY_FILE: StateFile = StateFile {
     name: "history.jsonl",
     version: 1,
     // Fits the maximum number of lines at their maximum length.
@@ -21,7 +21,7 @@ const LINES_MAX: usize = 2 * EVENTS_MAX;
 /// Reads the events that the previous agent stored. Malformed lines are skipped: the last one may
 /// be incomplete. Blocks.
 pub(super) fn load(directory: &StateDirectory) -> Vec<Event> {
-    let events = directory.load(FILE, |content| {
+    let events = directory.load(HISTORY_FILE, |content| {
         let lines = content.split(|byte| *byte == b'\n').skip(1);
         let events = lines.filter_map(|line| serde_json::from_slice(line).ok());
         Ok(events.collect())
@@ -44,11 +44,14 @@ pub(super) fn write(
     history: &History,
     written: Option<FilePosition>,
 ) -> Option<FilePosition> {
-    let path = directory.path()?.join(FILE.name);
+    let path = directory.path()?.join(HISTORY_FILE.name);
     let journal = history.journal();
-    let (cursor, all) = (journal.last(), Vec::from_iter(journal.entries().cloned()));
-    let new =
-        written.and_then(|written| Some((written.lines, journal.after(written.cursor)?.len())));
+    let (cursor, all) = (
+        journal.last_entry_number(),
+        Vec::from_iter(journal.entries().cloned()),
+    );
+    let new = written
+        .and_then(|written| Some((written.lines, journal.entries_after(written.cursor)?.len())));
     drop(journal);
     if let Some((old, new)) = new
         && let lines @ ..=LINES_MAX = old + new
@@ -57,8 +60,11 @@ pub(super) fn write(
     {
         return Some(FilePosition { cursor, lines });
     }
-    let (header, lines) = (format!("{{\"version\":{}}}\n", FILE.version), all.len());
-    let is_saved = directory.save(FILE, encode(&header, &all));
+    let (header, lines) = (
+        format!("{{\"version\":{}}}\n", HISTORY_FILE.version),
+        all.len(),
+    );
+    let is_saved = directory.save(HISTORY_FILE, encode(&header, &all));
     is_saved.then_some(FilePosition { cursor, lines })
 }
 
@@ -92,7 +98,7 @@ mod tests {
         history.add(events(2..3).remove(0), at(2));
         write(&directory, &history, written);
         assert_eq!(load(&directory), events(0..3));
-        let path = path.path().join(FILE.name);
+        let path = path.path().join(HISTORY_FILE.name);
         let content = std::fs::read_to_string(&path).unwrap();
         assert!(content.starts_with("{\"version\":1}\n"), "{content}");
         std::fs::write(&path, &content[..content.len() - 20]).unwrap();
@@ -109,7 +115,7 @@ mod tests {
         let mut written = write(&directory, &history, None);
         written.as_mut().unwrap().lines = LINES_MAX - 1;
         // The first event has expired.
-        let now = at(1).plus(crate::LIFESPAN);
+        let now = at(1).plus(crate::EVENT_RETENTION);
         for (seconds, expected) in [(2, 0..3), (3, 1..4)] {
             history.add(event("a", "1", seconds, Status::Alive), now);
             written = write(&directory, &history, written);
@@ -119,12 +125,12 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(FILE, |directory| {
+        sys::release_fixtures::assert_state_survives(HISTORY_FILE, |directory| {
             let events = load(directory);
             let began = events[0].at;
             write(directory, &History::from_events(events, began), None).unwrap();
             directory
-                .load(FILE, |content| Ok(content.to_vec()))
+                .load(HISTORY_FILE, |content| Ok(content.to_vec()))
                 .unwrap()
         });
     }

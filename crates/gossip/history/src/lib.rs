@@ -24,5 +24,5 @@ mod store;
 pub use self::{
     event::{Event, HostState, Incident, RosterAction},
     recorder::Recorder,
-    store::{History, LIFESPAN},
+    store::{EVENT_RETENTION, History},
 };

@@ -68,7 +68,7 @@ pub fn merge(
     let mut merged: BTreeMap<EventKey, ClusterEvent> = BTreeMap::new();
     for report in reports {
         for event in &report.events {
-            let Some((key, delay_us)) = identify(event, &losses) else {
+            let Some((key, delay_us)) = event_key_and_delay(event, &losses) else {
                 continue;
             };
             let reached = delay_us.map(|delay_us| Reached {
@@ -91,7 +91,7 @@ pub fn merge(
         // Include instance events that were derived from the loss of a host: often nothing else has
         // happened to the instance.
         let observed = reports.iter().flat_map(|report| &report.events);
-        let instances = observed.filter(|event| event.instance().is_some());
+        let instances = observed.filter(|event| event.instance_id().is_some());
         let hosts: BTreeSet<&str> = instances.map(|event| &*event.host).collect();
         events.retain(|merged| hosts.contains(&*merged.event.host));
     }
@@ -149,13 +149,13 @@ fn host_change_times(reports: &[HostHistory]) -> HostChangeTimes {
         }
     }
     let changes = observed.into_iter();
-    let changes = changes.map(|(change, times)| (change, first_times(times)));
+    let changes = changes.map(|(change, times)| (change, first_observation_times(times)));
     changes.collect()
 }
 
 /// Groups the observations of one kind of state change into events, and returns the first time of
 /// each.
-fn first_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestamp> {
+fn first_observation_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestamp> {
     observed.sort_unstable();
     let mut firsts: Vec<Timestamp> = Vec::new();
     let mut observers = BTreeSet::new();
@@ -173,7 +173,7 @@ fn first_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestamp> {
 
 /// Returns the identity of an event, and the time until its observer knew it, in microseconds. For
 /// a host's state, that time counts from the first observation.
-fn identify(event: &Event, losses: &HostChangeTimes) -> Option<(EventKey, Option<u64>)> {
+fn event_key_and_delay(event: &Event, losses: &HostChangeTimes) -> Option<(EventKey, Option<u64>)> {
     match &event.incident {
         Incident::Instance {
             id,
@@ -271,7 +271,7 @@ mod tests {
         assert_eq!(merge(&reports, Some("web"), 10), merged);
         // Without an instance of the service, the host is not relevant.
         for report in &mut reports {
-            report.events.retain(|event| event.instance().is_none());
+            report.events.retain(|event| event.instance_id().is_none());
         }
         assert_eq!(merge(&reports, Some("web"), 10), []);
     }

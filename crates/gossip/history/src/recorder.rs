@@ -10,7 +10,7 @@ use routes::{View, wait_for_routing};
 use sys::{
     files::state_file::StateDirectory,
     journal::{Cursor, Lagged},
-    task::{blocking, sleep_until_some},
+    task::{run_blocking_work, sleep_until_some},
 };
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -57,7 +57,7 @@ fn now() -> Timestamp {
 impl Recorder {
     /// Loads the history of the previous agent from the state directory.
     pub async fn load(directory: StateDirectory) -> Arc<History> {
-        let events = blocking(move || file::load(&directory)).await;
+        let events = run_blocking_work(move || file::load(&directory)).await;
         Arc::new(History::from_events(events, now()))
     }
 
@@ -74,7 +74,7 @@ impl Recorder {
         }
         let write = async |written| {
             let (directory, history) = (directory.clone(), history.clone());
-            blocking(move || file::write(&directory, &history, written)).await
+            run_blocking_work(move || file::write(&directory, &history, written)).await
         };
         let (mut written, mut write_due) = (None, None);
         self.changes.skip_unread();
@@ -182,7 +182,7 @@ mod tests {
         };
         tokio::join!(biased; running, publish);
         let events = history.events(None, Timestamp::EPOCH, 9);
-        let ids: Vec<_> = events.iter().map(|event| event.instance()).collect();
+        let ids: Vec<_> = events.iter().map(|event| event.instance_id()).collect();
         assert_eq!(ids, [Some("new")]);
     }
 }

@@ -11,7 +11,7 @@ use sys::journal::Journal;
 use crate::{Event, Incident};
 
 /// Time for which events are kept.
-pub const LIFESPAN: Duration = Duration::from_secs(24 * 3600);
+pub const EVENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of events kept, about 2 MB.
 pub(crate) const EVENTS_MAX: usize = 10_000;
 
@@ -41,7 +41,7 @@ impl History {
     pub(super) fn add(&self, event: Event, now: Timestamp) {
         let mut journal = self.journal();
         journal.push(Arc::new(event));
-        journal.expire(|event| event.at < now.minus(LIFESPAN));
+        journal.expire(|event| event.at < now.minus(EVENT_RETENTION));
     }
 
     /// Returns the newest events since `since`, at most `events_max`, oldest first. With a service,
@@ -109,7 +109,8 @@ impl History {
     ) -> Option<T> {
         let journal = self.journal();
         let events = journal.entries().rev();
-        let mut events = events.filter(|event| event.host == host && event.instance() == Some(id));
+        let mut events =
+            events.filter(|event| event.host == host && event.instance_id() == Some(id));
         events.find_map(|event| match &event.incident {
             Incident::Instance { status, reason, .. } => pick(*status, reason),
             Incident::Host { .. } | Incident::Roster { .. } | Incident::Home { .. } => None,

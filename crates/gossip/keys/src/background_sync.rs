@@ -16,7 +16,7 @@ use memberlist::{Handle, Member};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 use sys::{
     backoff::{Backoff, jittered},
-    task::{blocking, sleep_until_some},
+    task::{run_blocking_work, sleep_until_some},
 };
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
@@ -24,31 +24,31 @@ use tracing::info;
 use crate::{
     exchange::{EXCHANGE_TIMEOUT, ExpectedHost, SyncScope},
     now,
-    roster::Enrolment,
+    roster::EnrolledHost,
     rotation::{self, KeyChange},
     store::KeyStore,
     trust::Trust,
 };
 
 /// Interval between exchanges in an idle cluster. An exchange costs each side about 2 kB.
-const IDLE_INTERVAL: Duration = Duration::from_secs(600);
+const IDLE_SYNC_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay between a membership change and the next key exchange, so that changes are batched. A
 /// random delay that grows with the member count is added, because otherwise all members would
 /// contact a new member at once.
-const CHANGE_DELAY: Duration = Duration::from_millis(200);
-const DELAY_PER_MEMBER: Duration = Duration::from_millis(5);
+const MEMBERSHIP_CHANGE_DELAY: Duration = Duration::from_millis(200);
+const JITTER_PER_MEMBER: Duration = Duration::from_millis(5);
 /// Backoff between exchanges with members that do not respond.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
 /// Average number of members that contact a given dead member per retry. Also the maximum number of
 /// dead members that one member contacts per retry.
-const DEAD_CONTACTS: usize = 3;
+const DEAD_MEMBER_FANOUT: usize = 3;
 /// Interval between checks for dead members while membership is stable.
 const DEAD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of members to which each host forwards an urgent update.
-const URGENT_CONTACTS: usize = 8;
+const URGENT_UPDATE_FANOUT: usize = 8;
 /// Time without progress after which an expulsion counts as abandoned. Longer than the exchange
 /// timeout, because the coordinating agent waits for responses between steps.
-const ABANDONED_AFTER: Duration = EXCHANGE_TIMEOUT.saturating_add(Duration::from_secs(5));
+const EXPULSION_ABANDONED_AFTER: Duration = EXCHANGE_TIMEOUT.saturating_add(Duration::from_secs(5));
 
 /// Keeps this agent's keys and roster up to date. Never returns.
 pub async fn run(store: Arc<KeyStore>, gossip: Handle) {
@@ -65,12 +65,12 @@ async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
     let (mut retries, mut retry) = (RETRY_BACKOFF, None);
     loop {
         let is_retry = tokio::select! {
-            _ = timeout(jittered(IDLE_INTERVAL), members_rx.changed()) => false,
+            _ = timeout(jittered(IDLE_SYNC_INTERVAL), members_rx.changed()) => false,
             () = sleep_until_some(retry) => true,
             () = store.missed_exchange.notified(), if retry.is_none() => true,
         };
-        let spread = DELAY_PER_MEMBER * members_rx.borrow().len() as u32;
-        let delay = CHANGE_DELAY + spread.mul_f64(rand::random());
+        let spread = JITTER_PER_MEMBER * members_rx.borrow().len() as u32;
+        let delay = MEMBERSHIP_CHANGE_DELAY + spread.mul_f64(rand::random());
         sleep(delay).await;
         let has_changed = members_rx.borrow_and_update().has_changed();
         let mut chosen = members_needing_exchange(store);
@@ -78,7 +78,7 @@ async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
             chosen.extend(store.peers().choose(&mut rand::rng()).cloned());
         }
         store.exchange_with_all(chosen, SyncScope::Updates).await;
-        renew_enrolments(store).await;
+        refresh_last_seen_days(store).await;
         retry = None;
         if members_needing_exchange(store).is_empty() {
             retries.reset();
@@ -99,7 +99,7 @@ fn members_needing_exchange(store: &KeyStore) -> Vec<Member> {
         };
         let enrolled = trust.roster.hosts.get(&fingerprint);
         // Hosts that share a key pair share one roster entry, so only one name can match it.
-        let is_shared = |name: &str| store.announces(name, fingerprint);
+        let is_shared = |name: &str| store.member_has_host_key(name, fingerprint);
         let is_known =
             enrolled.is_some_and(|host| host.name == member.name || is_shared(&host.name));
         !is_known || missed.contains(&member.name)
@@ -109,15 +109,15 @@ fn members_needing_exchange(store: &KeyStore) -> Vec<Member> {
 
 /// Updates the last-seen day of the members in the roster, and saves the roster. Host entries are
 /// saved in such batches rather than on every change.
-async fn renew_enrolments(store: &Arc<KeyStore>) {
+async fn refresh_last_seen_days(store: &Arc<KeyStore>) {
     let store = store.clone();
-    blocking(move || {
+    run_blocking_work(move || {
         let members = store.gossip().map(Handle::members).unwrap_or_default();
         store.update(|trust| {
             for member in &members {
                 let fingerprint = member_meta::host_key(&member.meta);
                 if let Some(entry) = fingerprint.and_then(|key| trust.roster.hosts.get_mut(&key)) {
-                    *entry = Enrolment::new(&entry.name, now());
+                    *entry = EnrolledHost::new(&entry.name, now());
                 }
             }
             trust.roster.prune_expired(now());
@@ -131,10 +131,10 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
     let mut members_rx = gossip.members_changed();
     let mut retries = RETRY_BACKOFF;
     loop {
-        sleep(CHANGE_DELAY).await;
+        sleep(MEMBERSHIP_CHANGE_DELAY).await;
         let member_count = members_rx.borrow_and_update().len();
         let (trust, mut dead) = (store.trust(), gossip.lost_members().await);
-        dead.retain(|lost| !lost.has_left && trust.roster.has_name(&lost.name));
+        dead.retain(|lost| !lost.has_left && trust.roster.has_host_named(&lost.name));
         if dead.is_empty() {
             retries.reset();
             // Wake up periodically, because the agent may later restore dead members from its
@@ -142,9 +142,9 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
             let _ = timeout(DEAD_CHECK_INTERVAL, members_rx.changed()).await;
             continue;
         }
-        let share = (DEAD_CONTACTS as f64 / member_count as f64).min(1.0);
+        let share = (DEAD_MEMBER_FANOUT as f64 / member_count as f64).min(1.0);
         dead.retain(|_| rand::rng().random_bool(share));
-        let chosen = Vec::from_iter(dead.sample(&mut rand::rng(), DEAD_CONTACTS));
+        let chosen = Vec::from_iter(dead.sample(&mut rand::rng(), DEAD_MEMBER_FANOUT));
         let exchanges = chosen.into_iter().map(async |lost| {
             let outcome = store
                 .exchange(
@@ -153,7 +153,7 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
                     SyncScope::Updates,
                 )
                 .await;
-            if outcome.is_ok() && store.document() != trust.document {
+            if outcome.is_ok() && store.key_document() != trust.document {
                 // The keys changed, so sync now: gossip would retry this member only much later.
                 gossip.exchange_tables(lost.addr);
             }
@@ -185,7 +185,7 @@ async fn spread_urgent_updates(store: &Arc<KeyStore>) {
             let chosen = Vec::from_iter(
                 store
                     .peers()
-                    .sample(&mut rand::rng(), URGENT_CONTACTS)
+                    .sample(&mut rand::rng(), URGENT_UPDATE_FANOUT)
                     .cloned(),
             );
             store.exchange_with_all(chosen, SyncScope::Updates).await;
@@ -203,15 +203,16 @@ async fn complete_expulsions(store: &Arc<KeyStore>) {
         .await
         .is_ok()
     {
-        let document = store.document();
+        let document = store.key_document();
         // Randomised, so that usually only one agent takes over.
-        let deadline = Instant::now() + ABANDONED_AFTER.mul_f64(1.0 + rand::random::<f64>());
+        let deadline =
+            Instant::now() + EXPULSION_ABANDONED_AFTER.mul_f64(1.0 + rand::random::<f64>());
         let step = trust_rx.wait_for(|trust| trust.document != document);
         let is_abandoned = tokio::time::timeout_at(deadline, step).await.is_err();
         if is_abandoned {
             info!("changing the gossip key, which an expelled host has");
             // After a failure the key is still compromised, so the loop retries.
-            let _ = rotation::change(store, KeyChange::Expel, &Default::default()).await;
+            let _ = rotation::change_keys(store, KeyChange::Expel, &Default::default()).await;
         }
     }
 }

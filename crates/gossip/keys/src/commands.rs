@@ -17,7 +17,7 @@ use sys::text::{format_list, suggest};
 use crate::{
     exchange::{ExchangeOutcome, SyncScope, compat::lacks_host_key},
     key_document::Protection,
-    now, random,
+    now, random_bytes,
     roster::{
         EXPULSIONS_MAX, GUESTS_MAX, Guest, INVITATIONS_MAX, Id, Invitation, InvitationState, Roster,
     },
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Minimum length of a fingerprint prefix given on the command line.
-const PREFIX_DIGITS_MIN: usize = 8;
+const FINGERPRINT_PREFIX_DIGITS_MIN: usize = 8;
 /// How long `invite` waits for other members to learn of the invitation. The join line works even
 /// if they do not.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -83,7 +83,7 @@ pub enum CommandError {
     #[error(
         "{0} has the same key pair, from a copy of the state directory, and would be \
          expelled, too: delete {file} on {0} and restart its agent first",
-        file = crate::store::host_key_file::FILE
+        file = crate::store::host_key_file::HOST_KEY_FILE_NAME
     )]
     SharedKey(String),
     /// The named members do not support expulsions.
@@ -155,7 +155,7 @@ pub async fn invite(
     InvitationRequest { id, uses, ttl }: InvitationRequest,
 ) -> Result<Invitation, CommandError> {
     require_member(store).await?;
-    let made = store.action_now();
+    let made = store.new_host_action();
     let invitation = Invitation {
         until: made.at.plus(ttl),
         made,
@@ -166,7 +166,7 @@ pub async fn invite(
     let added = invitation.clone();
     store
         .update_async(move |trust| {
-            if open_invitations(&trust.roster) >= INVITATIONS_MAX {
+            if count_open_invitations(&trust.roster) >= INVITATIONS_MAX {
                 return Err(CommandError::TooManyInvitations);
             }
             trust.roster.invitations.insert(id, added);
@@ -174,7 +174,7 @@ pub async fn invite(
             Ok(())
         })
         .await?;
-    announce(store).await;
+    share_roster_with_members(store).await;
     Ok(invitation)
 }
 
@@ -202,7 +202,7 @@ pub async fn invite_guest(
     order: GuestRequest,
 ) -> Result<Guest, CommandError> {
     require_member(store).await?;
-    let made = store.action_now();
+    let made = store.new_host_action();
     let guest = Guest {
         name: order.name,
         access: GuestAccess {
@@ -225,11 +225,11 @@ pub async fn invite_guest(
             Ok(())
         })
         .await?;
-    announce(store).await;
+    share_roster_with_members(store).await;
     Ok(guest)
 }
 
-async fn announce(store: &Arc<KeyStore>) {
+async fn share_roster_with_members(store: &Arc<KeyStore>) {
     let store = store.clone();
     let announced = sys::task::spawn(async move {
         store
@@ -240,7 +240,7 @@ async fn announce(store: &Arc<KeyStore>) {
     let _ = tokio::time::timeout(ANNOUNCE_TIMEOUT, announced).await;
 }
 
-fn open_invitations(roster: &Roster) -> usize {
+fn count_open_invitations(roster: &Roster) -> usize {
     let states = roster
         .invitations
         .values()
@@ -253,7 +253,7 @@ fn open_invitations(roster: &Roster) -> usize {
 async fn require_member(store: &Arc<KeyStore>) -> Result<(), CommandError> {
     store.require_membership()?;
     let saving = store.clone();
-    let can_save = sys::task::blocking(move || saving.can_save()).await;
+    let can_save = sys::task::run_blocking_work(move || saving.can_save()).await;
     can_save.then_some(()).ok_or(CommandError::NotStored)
 }
 
@@ -267,13 +267,13 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
     if let Some(target) = ExpelTarget::find_guest(subject, &store.trust().roster) {
         return expel_guest(store, target).await;
     }
-    if store.document().protection != Protection::Private {
+    if store.key_document().protection != Protection::Private {
         return Err(CommandError::PlainText);
     }
     let members = store.peers();
     let unable = members.iter().filter(|member| lacks_host_key(member));
     reject_if_any(unable, CommandError::Unable)?;
-    let census = take_census(store, subject, &members).await?;
+    let census = collect_member_rosters(store, subject, &members).await?;
     // Check again: the other members' rosters may have revealed that this host is itself expelled.
     require_member(store).await?;
 
@@ -303,7 +303,7 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
         true => 0,
         false => record_expulsion(store, &target, all_members).await?,
     };
-    let mut change = rotation::change(store, KeyChange::Expel, &census.silent).await?;
+    let mut change = rotation::change_keys(store, KeyChange::Expel, &census.silent).await?;
     let away = classify_absent_hosts(&store.trust().roster, &mut change);
     Ok(ExpulsionReport {
         host: target.name,
@@ -320,7 +320,7 @@ async fn expel_guest(
     store: &Arc<KeyStore>,
     target: ExpelTarget,
 ) -> Result<ExpulsionReport, CommandError> {
-    let (command, fingerprints) = (store.action_now(), target.fingerprints.clone());
+    let (command, fingerprints) = (store.new_host_action(), target.fingerprints.clone());
     store
         .update_async(move |trust| {
             for fingerprint in &fingerprints {
@@ -331,7 +331,7 @@ async fn expel_guest(
         })
         .await;
     // A guest has no gossip key, so this only distributes the roster to all members.
-    let mut change = rotation::change(store, KeyChange::Expel, &BTreeSet::new()).await?;
+    let mut change = rotation::change_keys(store, KeyChange::Expel, &BTreeSet::new()).await?;
     let away = change
         .problems
         .extract_if(.., |_, problem| *problem == KeyProblem::Away);
@@ -364,7 +364,7 @@ fn reject_if_any<'a>(
 }
 
 /// Names of the hosts whose rosters could not be collected before an expulsion.
-struct Census {
+struct UnreachedHosts {
     /// Members that did not respond.
     silent: BTreeSet<String>,
     /// Hosts that at least one member reports as failed or left.
@@ -373,18 +373,18 @@ struct Census {
 
 /// Collects the rosters of all members before an expulsion. This is needed because only hosts in
 /// this agent's roster stay trusted afterwards.
-async fn take_census(
+async fn collect_member_rosters(
     store: &Arc<KeyStore>,
     subject: &str,
     members: &[Member],
-) -> Result<Census, CommandError> {
-    let mut census = Census {
+) -> Result<UnreachedHosts, CommandError> {
+    let mut census = UnreachedHosts {
         silent: BTreeSet::new(),
         absent: store.absent_members().await,
     };
     let is_subject = |member: &Member| {
         let fingerprint = member_meta::host_key(&member.meta);
-        member.name == subject || fingerprint.is_some_and(|key| is_prefix(subject, key))
+        member.name == subject || fingerprint.is_some_and(|key| is_fingerprint_prefix(subject, key))
     };
     // Skip the host to expel, which may be stolen or unresponsive.
     let others = members.iter().filter(|member| !is_subject(member)).cloned();
@@ -405,8 +405,8 @@ async fn take_census(
     Ok(census)
 }
 
-fn is_prefix(text: &str, fingerprint: Fingerprint) -> bool {
-    text.len() >= PREFIX_DIGITS_MIN && fingerprint.to_string().starts_with(text)
+fn is_fingerprint_prefix(text: &str, fingerprint: Fingerprint) -> bool {
+    text.len() >= FINGERPRINT_PREFIX_DIGITS_MIN && fingerprint.to_string().starts_with(text)
 }
 
 fn unknown_host_error(store: &KeyStore, subject: &str, absent: &BTreeSet<String>) -> CommandError {
@@ -414,7 +414,7 @@ fn unknown_host_error(store: &KeyStore, subject: &str, absent: &BTreeSet<String>
     let enrolled = trust.roster.hosts.values().map(|host| &host.name);
     let guests = trust.roster.guests.values().map(|guest| &guest.name);
     let names = Vec::from_iter(enrolled.chain(absent).chain(guests).cloned());
-    let nearest = suggest::nearest(subject, &names).unwrap_or(&store.identity().name);
+    let nearest = suggest::nearest_name(subject, &names).unwrap_or(&store.identity().name);
     CommandError::UnknownHost {
         name: subject.to_owned(),
         nearest: nearest.to_owned(),
@@ -454,12 +454,15 @@ impl ExpelTarget {
         if !named.is_empty() || absent.contains(subject) {
             return Some(target(subject, named, false));
         }
-        if let Some((key, name)) = hosts.iter().find(|(key, _)| is_prefix(subject, *key)) {
+        if let Some((key, name)) = hosts
+            .iter()
+            .find(|(key, _)| is_fingerprint_prefix(subject, *key))
+        {
             return Some(target(name, [*key].into(), false));
         }
         let earlier = roster.expulsions.values().filter(|expulsion| {
             let mut keys = expulsion.fingerprints.iter();
-            expulsion.host == subject || keys.any(|key| is_prefix(subject, *key))
+            expulsion.host == subject || keys.any(|key| is_fingerprint_prefix(subject, *key))
         });
         let latest = earlier.max_by_key(|expulsion| expulsion.made.at)?;
         Some(target(&latest.host, latest.fingerprints.clone(), true))
@@ -468,9 +471,10 @@ impl ExpelTarget {
     /// Looks up a guest. A name matches all guest invitations with that name, unless a host has the
     /// name too.
     fn find_guest(subject: &str, roster: &Roster) -> Option<Self> {
-        let is_name = |name: &str| name == subject && !roster.has_name(subject);
+        let is_name = |name: &str| name == subject && !roster.has_host_named(subject);
         let guests = roster.guests.iter();
-        let meant = guests.filter(|(key, guest)| is_name(&guest.name) || is_prefix(subject, **key));
+        let meant = guests
+            .filter(|(key, guest)| is_name(&guest.name) || is_fingerprint_prefix(subject, **key));
         Some(Self {
             name: meant.clone().next()?.1.name.clone(),
             fingerprints: BTreeSet::from_iter(meant.map(|(key, _)| *key)),
@@ -489,9 +493,9 @@ async fn record_expulsion(
     target: &ExpelTarget,
     members: Vec<Member>,
 ) -> Result<usize, CommandError> {
-    let id = Fingerprint(random().map_err(|_| ChangeError::NoRandomness)?);
+    let id = Fingerprint(random_bytes().map_err(|_| ChangeError::NoRandomness)?);
     let (made, name, fingerprints) = (
-        store.action_now(),
+        store.new_host_action(),
         target.name.clone(),
         target.fingerprints.clone(),
     );
@@ -509,7 +513,7 @@ async fn record_expulsion(
             let live_names: HashSet<_> = live.values().collect();
             let hosts = &mut trust.roster.hosts;
             hosts.retain(|key, host| live.contains_key(key) || !live_names.contains(&host.name));
-            let cancelled = open_invitations(&trust.roster);
+            let cancelled = count_open_invitations(&trust.roster);
             trust.expel(id, made, &name, fingerprints);
             Ok(cancelled)
         })
@@ -520,7 +524,7 @@ async fn record_expulsion(
 /// the roster stay in the report, marked as locked out.
 fn classify_absent_hosts(roster: &Roster, report: &mut ChangeReport) -> BTreeSet<String> {
     let problems = &mut report.problems;
-    problems.retain(|name, problem| *problem != KeyProblem::Away || !roster.has_name(name));
+    problems.retain(|name, problem| *problem != KeyProblem::Away || !roster.has_host_named(name));
     for problem in problems.values_mut() {
         if *problem == KeyProblem::Away {
             *problem = KeyProblem::LockedOut;

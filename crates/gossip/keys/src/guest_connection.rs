@@ -6,11 +6,11 @@ use std::{collections::BTreeSet, io};
 
 use catalog::{Fingerprint, TunnelKey};
 use memberlist::ConnectionPermit;
-use net::host_key::{Pass, has_pass};
+use net::host_key::{GossipKeyProof, has_valid_proof};
 use tokio::net::TcpStream;
 
 use crate::{
-    guest_line::GuestLine,
+    guest_line::GuestJoinLine,
     now,
     peer_connection::{GuestPurpose, Hello, HostIdentity, PeerConnection},
     roster::Guest,
@@ -54,7 +54,7 @@ impl GuestClient {
     ///
     /// # Errors
     /// If the TLS library rejects a setting.
-    pub fn new(line: &GuestLine) -> io::Result<Self> {
+    pub fn new(line: &GuestJoinLine) -> io::Result<Self> {
         Ok(Self {
             own: HostIdentity::new("", &line.host_key(), "", "")?,
             pass_key: line.pass_key(),
@@ -84,7 +84,7 @@ impl GuestClient {
         let (theirs, peer) = connection.receive_hello().await?;
         // Authenticate the peer before believing its rejection: an untrusted host must not be able
         // to make the guest give up.
-        if !has_pass(peer.fingerprint, &peer.passes, &self.pass_key) {
+        if !has_valid_proof(peer.fingerprint, &peer.passes, &self.pass_key) {
             return Err(ConnectError::Refused(Rejection::UnknownGuest));
         }
         match theirs.refusal {
@@ -126,7 +126,10 @@ impl IncomingGuest {
                     Ok(_) => (!is_serving).then_some(Rejection::NotServing),
                     Err(refusal) => Some(refusal),
                 },
-                ..own.hello(vec![Pass::new(&guest.access.key, own.fingerprint)])
+                ..own.hello(vec![GossipKeyProof::new(
+                    &guest.access.key,
+                    own.fingerprint,
+                )])
             },
             None => Hello {
                 refusal: Some(Rejection::UnknownGuest),

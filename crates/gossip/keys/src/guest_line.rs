@@ -13,13 +13,13 @@ use net::host_key::{KeyPair, derive_key};
 use zeroize::Zeroizing;
 
 use crate::{
-    random,
-    token::{GUEST, JoinToken, TokenError},
+    random_bytes,
+    token::{JoinToken, KIND_GUEST, TokenError},
 };
 
 /// The parsed join line of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GuestLine {
+pub struct GuestJoinLine {
     secret: Key,
     /// Name of the cluster.
     pub cluster_name: String,
@@ -27,13 +27,13 @@ pub struct GuestLine {
     pub seeds: Vec<String>,
 }
 
-impl GuestLine {
+impl GuestJoinLine {
     /// Returns a line with a new secret.
     ///
     /// # Errors
     /// If the system has no random numbers.
     pub fn new(cluster_name: String, seeds: Vec<String>) -> io::Result<Self> {
-        let secret = Zeroizing::new(random::<32>()?);
+        let secret = Zeroizing::new(random_bytes::<32>()?);
         Ok(Self {
             secret: Key::new(&*secret).map_err(io::Error::other)?,
             cluster_name,
@@ -46,7 +46,7 @@ impl GuestLine {
     /// # Errors
     /// If the line is damaged, or is meant for a host.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        let token = JoinToken::parse_as(GUEST, text)?;
+        let token = JoinToken::parse_as(KIND_GUEST, text)?;
         Ok(Self {
             secret: token.key,
             cluster_name: token.cluster_name,
@@ -64,12 +64,12 @@ impl GuestLine {
             cluster_name: self.cluster_name.clone(),
             seeds: self.seeds.clone(),
         };
-        token.encode_as(GUEST)
+        token.encode_as(KIND_GUEST)
     }
 
     /// Returns the seed of the guest's key pair.
     pub fn host_key(&self) -> TunnelKey {
-        self.derive(b"guest's pair")
+        self.derive_subkey(b"guest's pair")
     }
 
     /// Returns the fingerprint of the guest's key pair.
@@ -80,10 +80,10 @@ impl GuestLine {
     /// Returns the key with which members authenticate to this guest; see
     /// [`catalog::GuestAccess::key`].
     pub fn pass_key(&self) -> TunnelKey {
-        self.derive(b"members' passes")
+        self.derive_subkey(b"members' passes")
     }
 
-    fn derive(&self, purpose: &[u8]) -> TunnelKey {
+    fn derive_subkey(&self, purpose: &[u8]) -> TunnelKey {
         derive_key(&Zeroizing::new(
             [self.secret.secret_bytes(), purpose].concat(),
         ))
@@ -97,18 +97,19 @@ mod tests {
 
     #[test]
     fn lines_of_guests_and_hosts_are_not_mistaken_for_each_other() {
-        let line = GuestLine::new("lab".to_owned(), vec!["gate.example:7000".to_owned()]).unwrap();
-        assert_eq!(GuestLine::parse(&line.encode()), Ok(line.clone()));
+        let line =
+            GuestJoinLine::new("lab".to_owned(), vec!["gate.example:7000".to_owned()]).unwrap();
+        assert_eq!(GuestJoinLine::parse(&line.encode()), Ok(line.clone()));
         assert_eq!(JoinToken::parse(&line.encode()), Err(TokenError::OfGuest));
         assert_eq!(
-            GuestLine::parse(&token(1).encode()),
+            GuestJoinLine::parse(&token(1).encode()),
             Err(TokenError::OfHost)
         );
     }
 
     #[test]
     fn keys_of_a_line_are_the_same_in_all_versions() {
-        let line = GuestLine {
+        let line = GuestJoinLine {
             secret: token(1).key,
             cluster_name: String::new(),
             seeds: Vec::new(),

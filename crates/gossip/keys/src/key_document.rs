@@ -13,7 +13,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 use super::{key_file::parse_key, token::JoinToken};
 
 /// Maximum number of retired keys that are remembered.
-const RETIRED_MAX: usize = 16;
+const RETIRED_KEYS_MAX: usize = 16;
 
 /// Encryption mode of gossip. A switch between `Open` and `Private` passes through `Mixed`, so that
 /// hosts that have not switched yet can still communicate.
@@ -34,7 +34,7 @@ pub struct StoredKeys {
     /// The keys.
     pub document: KeyDocument,
     /// Key of the join token that the agent last started with. Stored separately, because the
-    /// document remembers only [`RETIRED_MAX`] retired keys.
+    /// document remembers only [`RETIRED_KEYS_MAX`] retired keys.
     pub token: Option<Key>,
 }
 
@@ -42,13 +42,13 @@ impl StoredKeys {
     /// Returns the stored keys, unless `token` belongs to another cluster.
     pub(super) fn document_for_token(&self, token: &JoinToken) -> Option<&KeyDocument> {
         let document = &self.document;
-        let is_known = document.knows(&token.key) || self.token.as_ref() == Some(&token.key);
+        let is_known = document.is_known_key(&token.key) || self.token.as_ref() == Some(&token.key);
         is_known.then_some(document)
     }
 
     /// Returns the serialised form, which contains the keys.
     pub fn encode(&self) -> Zeroizing<String> {
-        self.document.encode_with(self.token.as_ref())
+        self.document.encode_with_token_key(self.token.as_ref())
     }
 
     /// Parses the serialised form; `None` if it is invalid or of a newer version.
@@ -121,12 +121,12 @@ impl KeyDocument {
     }
 
     /// Whether a key is valid, or remembered as retired.
-    pub(super) fn knows(&self, key: &Key) -> bool {
+    pub(super) fn is_known_key(&self, key: &Key) -> bool {
         self.keys().chain(&self.retired).any(|own| own == key)
     }
 
     /// Keys that are no longer valid, the oldest first.
-    pub(super) fn retired(&self) -> &[Key] {
+    pub(super) fn retired_keys(&self) -> &[Key] {
         &self.retired
     }
 
@@ -156,21 +156,21 @@ impl KeyDocument {
 
     /// Whether a change has begun and is not finished.
     pub fn is_changing(&self) -> bool {
-        self.has_next() || self.has_old() || self.protection != Protection::Private
+        self.has_next_key() || self.has_old_keys() || self.protection != Protection::Private
     }
 
     /// Whether a new key is being distributed, but is not used for encryption yet.
-    pub fn has_next(&self) -> bool {
+    pub fn has_next_key(&self) -> bool {
         self.next.is_some()
     }
 
     /// Whether a key that no longer encrypts is still valid.
-    pub(super) fn has_old(&self) -> bool {
+    pub(super) fn has_old_keys(&self) -> bool {
         !self.old.is_empty()
     }
 
     /// The key that is being distributed.
-    pub(super) fn next(&self) -> Option<&Key> {
+    pub(super) fn next_key(&self) -> Option<&Key> {
         self.next.as_ref()
     }
 
@@ -187,7 +187,7 @@ impl KeyDocument {
     /// The next revision with an additional key, which does not encrypt yet; `None` if there are
     /// too many valid keys.
     #[must_use]
-    pub fn with_next(&self, key: Key) -> Option<Self> {
+    pub fn with_next_key(&self, key: Key) -> Option<Self> {
         let document = Self {
             next: Some(key),
             ..self.with_protection(self.protection)
@@ -201,7 +201,7 @@ impl KeyDocument {
 
     /// Returns the next revision, in which the distributed key is the primary key.
     #[must_use]
-    pub fn with_next_in_use(&self) -> Self {
+    pub fn with_next_key_as_primary(&self) -> Self {
         let mut document = self.with_protection(self.protection);
         if let Some(next) = document.next.take() {
             let previous = std::mem::replace(&mut document.key, next);
@@ -223,19 +223,19 @@ impl KeyDocument {
         document.retired.extend(old);
         let next = document.next.take_if(|key| is_unwanted(key));
         document.retired.extend(next);
-        let surplus = document.retired.len().saturating_sub(RETIRED_MAX);
+        let surplus = document.retired.len().saturating_sub(RETIRED_KEYS_MAX);
         document.retired.drain(..surplus);
         document
     }
 
     /// Returns the serialised document, which contains the keys.
     pub fn encode(&self) -> Zeroizing<String> {
-        self.encode_with(None)
+        self.encode_with_token_key(None)
     }
 
-    fn encode_with(&self, token: Option<&Key>) -> Zeroizing<String> {
+    fn encode_with_token_key(&self, token: Option<&Key>) -> Zeroizing<String> {
         let form = SerializedKeys {
-            version: VERSION,
+            version: KEY_FORMAT_VERSION,
             revision: self.revision,
             protection: self.protection,
             key: encode_key(&self.key),
@@ -261,7 +261,7 @@ impl KeyDocument {
 }
 
 /// Version of the serialised form.
-pub(crate) const VERSION: u32 = 1;
+pub(crate) const KEY_FORMAT_VERSION: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
 struct SerializedKeys {
@@ -292,7 +292,7 @@ impl SerializedKeys {
             old: decode_keys(self.old)?,
             retired: decode_keys(self.retired)?,
         };
-        (self.version == VERSION && document.is_valid()).then_some(document)
+        (self.version == KEY_FORMAT_VERSION && document.is_valid()).then_some(document)
     }
 }
 
@@ -346,8 +346,8 @@ pub(crate) mod tests {
     }
 
     fn rotate(document: &KeyDocument, fill: u8) -> KeyDocument {
-        let next = document.with_next(token(fill).key);
-        next.unwrap().with_next_in_use()
+        let next = document.with_next_key(token(fill).key);
+        next.unwrap().with_next_key_as_primary()
     }
 
     #[test]
@@ -380,7 +380,7 @@ pub(crate) mod tests {
             document = rotate(&document, fill);
         }
         assert_eq!(document.keyring().keys().len(), 16);
-        assert_eq!(document.with_next(token(16).key), None);
+        assert_eq!(document.with_next_key(token(16).key), None);
     }
 
     #[test]
@@ -402,7 +402,7 @@ pub(crate) mod tests {
     #[test]
     fn concurrent_changes_have_one_winner() {
         let first = KeyDocument::from_token(&token(1));
-        let [a, b] = [2, 3].map(|fill| first.with_next(token(fill).key).unwrap());
+        let [a, b] = [2, 3].map(|fill| first.with_next_key(token(fill).key).unwrap());
         assert_ne!(a.supersedes(&b), b.supersedes(&a));
         assert!(!a.supersedes(&a));
     }

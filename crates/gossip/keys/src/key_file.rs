@@ -20,7 +20,7 @@ use sys::files::secret_file;
 use super::token::JoinToken;
 
 /// Component name under which problems are reported.
-const COMPONENT: &str = "keys";
+const PROBLEM_COMPONENT: &str = "keys";
 /// Suggested fix for an unusable key file. It offers no command, because generating a new key would
 /// cut the host off.
 const COPY_FILE_FIX: &str = "copy the file from another host of the cluster; for a new cluster, `sidecar keygen` makes a key";
@@ -66,7 +66,7 @@ pub fn parse_key(text: &str) -> Result<Key, KeyTextError> {
 /// If a line is not a valid key, or there is no key or too many.
 pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
     let mut keys = Vec::new();
-    for (number, line) in secret_file::lines(text) {
+    for (number, line) in secret_file::content_lines(text) {
         let key = parse_key(line).map_err(|error| {
             let what = format!("gossip key file {path:?}, line {number} is not a key");
             let cause = format!("it is {error}, expected 16, 24 or 32 bytes in base64");
@@ -86,7 +86,7 @@ pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
 }
 
 fn unusable_file_problem(path: &Path, what: String, cause: impl ToString) -> Problem {
-    let problem = Problem::failed(COMPONENT, what).about(path.display());
+    let problem = Problem::failed(PROBLEM_COMPONENT, what).about(path.display());
     problem.because(cause).fix(COPY_FILE_FIX)
 }
 
@@ -95,7 +95,7 @@ fn unusable_file_problem(path: &Path, what: String, cause: impl ToString) -> Pro
 /// # Errors
 /// If the file has no valid keys. Then the agent does not start, rather than run without the
 /// configured encryption.
-pub async fn load(keys: &GossipKeys) -> Result<Option<Keyring>, Problem> {
+pub async fn load_keyring(keys: &GossipKeys) -> Result<Option<Keyring>, Problem> {
     match keys {
         GossipKeys::None => Ok(None),
         GossipKeys::Given(keyring) => Ok(Some(keyring.clone())),
@@ -133,16 +133,16 @@ fn parse_read_result(path: &Path, read: io::Result<Zeroizing<String>>) -> Result
 }
 
 /// Updates the keys of a running member when the file changes, until `shutdown`.
-pub async fn follow(path: PathBuf, gossip: Handle, shutdown: CancellationToken) {
-    secret_file::follow(path.clone(), shutdown, |text| {
-        apply_file(&path, &gossip, text)
+pub async fn watch_key_file(path: PathBuf, gossip: Handle, shutdown: CancellationToken) {
+    secret_file::watch_and_reload(path.clone(), shutdown, |text| {
+        install_keys_from_file(&path, &gossip, text)
     })
     .await;
 }
 
 /// Applies the keys in the file. On failure, returns a problem that says the previous keys stay in
 /// use.
-fn apply_file(
+fn install_keys_from_file(
     path: &Path,
     gossip: &Handle,
     text: io::Result<Zeroizing<String>>,
@@ -153,12 +153,12 @@ fn apply_file(
             .push_str("; the previous gossip keys stay in use");
         problem
     })?;
-    apply(gossip, keyring);
+    install_keyring(gossip, keyring);
     Ok(())
 }
 
 /// Installs the keys if they differ from the current ones.
-fn apply(gossip: &Handle, keyring: Keyring) {
+fn install_keyring(gossip: &Handle, keyring: Keyring) {
     let old = gossip.keys();
     if *old == *keyring.keys() {
         return;

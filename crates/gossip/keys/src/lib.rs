@@ -50,7 +50,7 @@ use zeroize::Zeroizing;
 const KEY_BYTES: usize = 32;
 
 /// Returns random bytes from the operating system.
-fn random<const N: usize>() -> io::Result<[u8; N]> {
+fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     SysRng
         .try_fill_bytes(&mut bytes)
@@ -59,7 +59,7 @@ fn random<const N: usize>() -> io::Result<[u8; N]> {
 }
 
 fn random_key() -> io::Result<Key> {
-    let bytes = Zeroizing::new(random::<KEY_BYTES>()?);
+    let bytes = Zeroizing::new(random_bytes::<KEY_BYTES>()?);
     Key::new(&*bytes).map_err(io::Error::other)
 }
 

@@ -6,7 +6,7 @@ use std::{fmt, io, net::SocketAddr, sync::Arc};
 
 use catalog::{Fingerprint, TunnelKey};
 use memberlist::{APP_CONNECTION_MARK, KeysInUse};
-use net::host_key::{KeyPair, Pass, client_config, peer_fingerprint, server_config};
+use net::host_key::{GossipKeyProof, KeyPair, client_config, peer_fingerprint, server_config};
 use rustls::{
     client::AlwaysResolvesClientRawPublicKeys, pki_types::ServerName,
     server::AlwaysResolvesServerRawPublicKeys,
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Name and version of the protocol, for ALPN.
-const PROTOCOL: &[u8] = b"sidecar-call/1";
+const ALPN_PROTOCOL: &[u8] = b"sidecar-call/1";
 /// Maximum length of a hello message. Small, because any untrusted machine may send one.
 const HELLO_BYTES_MAX: usize = 8 << 10;
 /// Maximum length of a message from a trusted peer.
@@ -58,7 +58,7 @@ impl fmt::Debug for HostIdentity {
 pub(crate) struct Hello {
     pub(crate) name: String,
     pub(crate) cluster: (String, String),
-    pub(crate) passes: Vec<Pass>,
+    pub(crate) passes: Vec<GossipKeyProof>,
     /// Digest of the sender's expulsions; `None` to always request the whole roster.
     pub(crate) expulsions: Option<Id>,
     /// From a client without keys: the secret of its invitation.
@@ -149,13 +149,13 @@ impl HostIdentity {
             name: name.to_owned(),
             fingerprint: pair.fingerprint,
             cluster: (cluster.to_owned(), label.to_owned()),
-            connector: client_config(Arc::new(as_client), &[PROTOCOL])?.into(),
-            acceptor: server_config(Arc::new(as_server), &[PROTOCOL], Vec::new())?.into(),
+            connector: client_config(Arc::new(as_client), &[ALPN_PROTOCOL])?.into(),
+            acceptor: server_config(Arc::new(as_server), &[ALPN_PROTOCOL], Vec::new())?.into(),
         })
     }
 
     /// Builds this host's hello message with the given passes (proofs that it has gossip keys).
-    pub(crate) fn hello(&self, passes: Vec<Pass>) -> Hello {
+    pub(crate) fn hello(&self, passes: Vec<GossipKeyProof>) -> Hello {
         Hello {
             name: self.name.clone(),
             cluster: self.cluster.clone(),

@@ -21,27 +21,28 @@ use crate::{
 
 /// Time after which a step of a key change counts as interrupted. Twice as long as a running
 /// command waits for responses.
-const STEP_TIME_MAX: Duration = Duration::from_secs(20);
+const KEY_CHANGE_STEP_TIME_MAX: Duration = Duration::from_secs(20);
 /// Time for an operator to change the key files of all hosts.
 const MANUAL_CHANGE_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Interval between checks of the number of operator-managed keys.
-const COUNT_INTERVAL: Duration = Duration::from_secs(2);
+const KEY_COUNT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const FINISH_COMMAND: &str = "sudo sidecar join-token --finish";
-/// Suggested fix for a standalone host without a key. It is followed by the command [`INVITE`].
-pub const INVITE_AND_JOIN: &str = "to join a cluster, paste an invitation from one of its members into \
+/// Suggested fix for a standalone host without a key. It is followed by the command
+/// [`INVITE_COMMAND`].
+pub const JOIN_OR_CREATE_HINT: &str = "to join a cluster, paste an invitation from one of its members into \
                                    `sudo sidecar join`; to create a cluster";
-/// The command that creates an invitation; see [`INVITE_AND_JOIN`].
-pub const INVITE: &str = "sudo sidecar invite";
+/// The command that creates an invitation; see [`JOIN_OR_CREATE_HINT`].
+pub const INVITE_COMMAND: &str = "sudo sidecar invite";
 
 /// Returns the problem to report for an agent that starts without keys and seeds, although an
 /// earlier run encrypted its gossip. Blocks.
 pub fn lost_join_line_problem(state_directory: &Path) -> Option<Problem> {
-    let stored = state_files::read(state_directory).ok()??;
+    let stored = state_files::read_stored_keys(state_directory).ok()??;
     (stored.token.is_some() && stored.document.protection != Protection::Open).then(|| {
         Problem::failed("keys", "this host has lost its join line, and runs alone in plain text")
             .because("its state directory has the keys of a cluster")
             .fix(format!(
-                "restore SIDECAR_JOIN, or run `{INVITE}` on a member and paste its output into `sudo sidecar \
+                "restore SIDECAR_JOIN, or run `{INVITE_COMMAND}` on a member and paste its output into `sudo sidecar \
                  join` on this host; to run without a cluster, delete {} and restart the agent",
                 state_directory.join(KEYS_FILE).display()
             ))
@@ -49,11 +50,14 @@ pub fn lost_join_line_problem(state_directory: &Path) -> Option<Problem> {
 }
 
 /// Reports problems with agent-managed keys. Never returns.
-pub async fn report(store: Arc<KeyStore>, line: JoinLineSource) {
-    tokio::join!(report_changes(&store), report_line(&store, line));
+pub async fn report_key_problems(store: Arc<KeyStore>, line: JoinLineSource) {
+    tokio::join!(
+        report_unfinished_key_changes(&store),
+        report_join_line_problems(&store, line)
+    );
 }
 
-async fn report_changes(store: &KeyStore) {
+async fn report_unfinished_key_changes(store: &KeyStore) {
     let mut reporter = Reporter::default();
     let mut trust_rx = store.subscribe();
     loop {
@@ -64,7 +68,7 @@ async fn report_changes(store: &KeyStore) {
             newer.document != trust.document
                 || newer.has_compromised_key() != trust.has_compromised_key()
         };
-        let has_stalled = timeout(STEP_TIME_MAX, trust_rx.wait_for(is_other))
+        let has_stalled = timeout(KEY_CHANGE_STEP_TIME_MAX, trust_rx.wait_for(is_other))
             .await
             .is_err();
         if has_stalled {
@@ -77,17 +81,17 @@ async fn report_changes(store: &KeyStore) {
     }
 }
 
-async fn report_line(store: &KeyStore, line: JoinLineSource) {
+async fn report_join_line_problems(store: &KeyStore, line: JoinLineSource) {
     let mut reporter = Reporter::default();
     let mut trust_rx = store.subscribe();
     loop {
         let expulsion = store
-            .expulsion()
+            .own_expulsion()
             .map(|command| expelled_problem(command, line));
         // Warn about an outdated join line only if it comes from `SIDECAR_JOIN`. A line in the
         // state directory is no fallback anyway: it would be lost along with the keys.
-        let is_retired = line == JoinLineSource::Setting && store.has_retired_line();
-        reporter.set(expulsion.or_else(|| is_retired.then(retired_line_problem)));
+        let is_retired = line == JoinLineSource::Setting && store.is_join_line_outdated();
+        reporter.set(expulsion.or_else(|| is_retired.then(outdated_join_line_problem)));
         // Cannot fail: the store owns the sender.
         let _ = trust_rx.changed().await;
     }
@@ -100,10 +104,10 @@ fn expelled_problem(command: HostAction, line: JoinLineSource) -> Problem {
             "to admit it again, run this on a member, and {}",
             line.how_to_replace()
         ))
-        .run(INVITE)
+        .run(INVITE_COMMAND)
 }
 
-fn retired_line_problem() -> Problem {
+fn outdated_join_line_problem() -> Problem {
     Problem::warning("keys", "the line in SIDECAR_JOIN is no longer valid")
         .because("the key has changed, so this host could not rejoin its cluster if SIDECAR_STATE_DIR were lost")
         .fix("set SIDECAR_JOIN to the line that this prints, and restart the agent")
@@ -111,14 +115,16 @@ fn retired_line_problem() -> Problem {
 }
 
 /// Reports other members that have this host's key pair, until gossip shuts down.
-pub async fn report_shared_pair(own: String, gossip: Handle) {
+pub async fn report_duplicate_host_key(own: String, gossip: Handle) {
     let mut reporter = Reporter::default();
     let mut members_rx = gossip.members_changed();
     loop {
         let members = members_rx.borrow_and_update().clone();
         // Wait before reporting: a renamed host is briefly a member under both of its names.
-        let has_lasted = timeout(STEP_TIME_MAX, members_rx.changed()).await.is_err();
-        let problem = shared_pair_problem(&own, &members);
+        let has_lasted = timeout(KEY_CHANGE_STEP_TIME_MAX, members_rx.changed())
+            .await
+            .is_err();
+        let problem = duplicate_host_key_problem(&own, &members);
         if has_lasted || problem.is_none() {
             reporter.set(problem);
         }
@@ -128,7 +134,7 @@ pub async fn report_shared_pair(own: String, gossip: Handle) {
     }
 }
 
-fn shared_pair_problem(own: &str, members: &[Member]) -> Option<Problem> {
+fn duplicate_host_key_problem(own: &str, members: &[Member]) -> Option<Problem> {
     let key_of = |member: &Member| member_meta::host_key(&member.meta);
     let key = key_of(members.iter().find(|member| member.name == own)?)?;
     let twins = members
@@ -146,7 +152,7 @@ fn shared_pair_problem(own: &str, members: &[Member]) -> Option<Problem> {
         .because("the state directory was copied, so these hosts can only be expelled together")
         .fix(format!(
             "delete {} in SIDECAR_STATE_DIR on all but one of them, and restart those agents",
-            host_key_file::FILE
+            host_key_file::HOST_KEY_FILE_NAME
         ))
     })
 }
@@ -162,7 +168,7 @@ fn compromised_key_problem(trust: &Trust) -> Option<Problem> {
 /// Returns the problem to report while an old key stays valid, because the operator has not
 /// finished the rotation.
 fn old_key_problem(document: &KeyDocument) -> Option<Problem> {
-    document.has_old().then(|| {
+    document.has_old_keys().then(|| {
         Problem::warning("keys", "an old key is still valid")
             .because(
                 "a key rotation was not finished, so the previous join line still admits hosts",
@@ -174,7 +180,7 @@ fn old_key_problem(document: &KeyDocument) -> Option<Problem> {
 
 /// Returns the problem to report if a key change has stalled in an intermediate state.
 fn interrupted_change_problem(document: &KeyDocument) -> Option<Problem> {
-    if document.has_next() {
+    if document.has_next_key() {
         let problem = Problem::warning("keys", "the new key is not in use")
             .because(
                 "a key rotation was interrupted, so the old key still encrypts and admits hosts",
@@ -210,7 +216,7 @@ async fn report_key_count(count: impl Fn() -> usize, reporter: &mut Reporter) {
             last_single = Instant::now();
         }
         reporter.set((last_single.elapsed() >= MANUAL_CHANGE_TIME_MAX).then(several_keys_problem));
-        sleep(COUNT_INTERVAL).await;
+        sleep(KEY_COUNT_CHECK_INTERVAL).await;
     }
 }
 
@@ -230,7 +236,7 @@ mod tests {
     /// Sleeps for `time`, then returns the flag in the suggested command of each current problem.
     async fn remedies_after(time: Duration) -> Vec<String> {
         sleep(time).await;
-        let problems = problem::current().into_iter();
+        let problems = problem::current_problems().into_iter();
         let flags =
             problems.filter_map(|problem| Some(problem.command.split_once(" --")?.1.to_owned()));
         flags.collect()
@@ -241,18 +247,18 @@ mod tests {
         let opened = KeyStore::open(StateDirectory::default(), &token(1), settings("h1"));
         let store = Arc::new(opened.unwrap().0);
         let adopt = |document| store.update(|trust| trust.document = document);
-        tokio::spawn(report(store.clone(), JoinLineSource::Stored));
-        let (moment, long) = (Duration::from_secs(1), 2 * STEP_TIME_MAX);
+        tokio::spawn(report_key_problems(store.clone(), JoinLineSource::Stored));
+        let (moment, long) = (Duration::from_secs(1), 2 * KEY_CHANGE_STEP_TIME_MAX);
         assert_eq!(remedies_after(long).await, [""; 0]);
-        adopt(store.document().with_next(token(2).key).unwrap());
+        adopt(store.key_document().with_next_key(token(2).key).unwrap());
         assert_eq!(remedies_after(moment).await, [""; 0]);
         assert_eq!(remedies_after(long).await, ["rotate"]);
-        adopt(store.document().with_next_in_use());
+        adopt(store.key_document().with_next_key_as_primary());
         assert_eq!(remedies_after(moment).await, ["finish"]);
         assert_eq!(remedies_after(long).await, ["finish"]);
-        adopt(store.document().without_old_keys());
+        adopt(store.key_document().without_old_keys());
         assert_eq!(remedies_after(moment).await, [""; 0]);
-        adopt(store.document().with_protection(Protection::Mixed));
+        adopt(store.key_document().with_protection(Protection::Mixed));
         assert_eq!(remedies_after(moment).await, [""; 0]);
         assert_eq!(remedies_after(long).await, ["finish"]);
     }

@@ -26,11 +26,12 @@ use serde::{Deserialize, Serialize};
 const HOSTS_MAX: usize = 16_384;
 /// Maximum number of expulsions. They are never evicted from the roster.
 pub const EXPULSIONS_MAX: usize = 4096;
-/// Maximum number of invitations. `USES_MAX` is the maximum number of hosts that one admits.
+/// Maximum number of invitations. `INVITATION_USES_MAX` is the maximum number of hosts that one
+/// admits.
 pub const INVITATIONS_MAX: usize = 256;
-pub const USES_MAX: u32 = 100;
+pub const INVITATION_USES_MAX: u32 = 100;
 /// Prefix of every guest name.
-pub const GUEST_PREFIX: &str = "guest-";
+pub const GUEST_NAME_PREFIX: &str = "guest-";
 /// Maximum number of unexpired guests.
 pub const GUESTS_MAX: usize = 1024;
 /// How long an invitation or guest is kept after it expires, so that a rejection can say why.
@@ -45,7 +46,7 @@ pub type Id = Fingerprint;
 #[serde(default)]
 pub struct Roster {
     /// The enrolled hosts. They get the new keys after an expulsion, even if they were offline.
-    pub hosts: BTreeMap<Fingerprint, Enrolment>,
+    pub hosts: BTreeMap<Fingerprint, EnrolledHost>,
     /// Invitations, by the fingerprint of their secret.
     pub invitations: BTreeMap<Id, Invitation>,
     /// Expulsions, by random ID. An expelled host stores its own expulsion under its fingerprint.
@@ -57,7 +58,7 @@ pub struct Roster {
 
 /// Roster entry of a host that has authenticated and shown that it has a gossip key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Enrolment {
+pub struct EnrolledHost {
     /// Last day on which the host was a member, in days since 1970. This field comes first so that
     /// the derived `Ord` sorts by it.
     pub day: u64,
@@ -163,7 +164,7 @@ impl Invitation {
 /// For each of two rosters being merged, whether its host list can be trusted. That is the case if
 /// it already had all of the other roster's expulsions.
 #[derive(Clone, Copy)]
-struct TrustedSides {
+struct HostListTrust {
     ours: bool,
     theirs: bool,
 }
@@ -185,11 +186,11 @@ impl Roster {
     /// Whether a host of this name was expelled, and no other has taken the name.
     pub fn is_expelled_name(&self, name: &str) -> bool {
         let mut expulsions = self.expulsions.values();
-        expulsions.any(|expulsion| expulsion.host == name) && !self.has_name(name)
+        expulsions.any(|expulsion| expulsion.host == name) && !self.has_host_named(name)
     }
 
     /// Whether a host of this name is enrolled.
-    pub fn has_name(&self, name: &str) -> bool {
+    pub fn has_host_named(&self, name: &str) -> bool {
         self.hosts.values().any(|host| host.name == name)
     }
 
@@ -231,12 +232,12 @@ impl Roster {
     /// Adds a host or renews its entry, unless it was expelled.
     pub(crate) fn enrol(&mut self, host: Fingerprint, name: &str, now: Timestamp) {
         if self.expulsion_of(host).is_none() {
-            self.hosts.insert(host, Enrolment::new(name, now));
-            self.limit_hosts();
+            self.hosts.insert(host, EnrolledHost::new(name, now));
+            self.evict_excess_hosts();
         }
     }
 
-    fn limit_hosts(&mut self) {
+    fn evict_excess_hosts(&mut self) {
         while self.hosts.len() > HOSTS_MAX {
             let oldest = self.hosts.iter().min_by_key(|(_, entry)| entry.day);
             if let Some(oldest) = oldest.map(|(host, _)| *host) {
@@ -273,7 +274,7 @@ impl Roster {
     /// Adds the content of another roster.
     pub(crate) fn merge(&mut self, theirs: Self) {
         // Compute this before merging the expulsions, which hides which side had missed one.
-        let vetted = TrustedSides {
+        let vetted = HostListTrust {
             ours: self.knows_expulsions_of(&theirs),
             theirs: theirs.knows_expulsions_of(self),
         };
@@ -319,7 +320,7 @@ impl Roster {
     }
 
     /// Merges the host lists, dropping hosts that may be an expelled machine with a new key pair.
-    fn merge_hosts(&mut self, theirs: BTreeMap<Fingerprint, Enrolment>, vetted: TrustedSides) {
+    fn merge_hosts(&mut self, theirs: BTreeMap<Fingerprint, EnrolledHost>, vetted: HostListTrust) {
         // An agent that missed an expulsion kept enrolling anyone with the old key. So a host that
         // only that agent lists is kept only if a valid invitation admitted it. A legitimate host
         // that is dropped here enrols again once it proves that it has a newer key.
@@ -340,7 +341,7 @@ impl Roster {
                 None => {}
             }
         }
-        self.limit_hosts();
+        self.evict_excess_hosts();
     }
 
     /// Removes the expelled hosts, cancels the invitations that they created or used, and revokes
@@ -372,7 +373,7 @@ impl Roster {
     }
 }
 
-impl Enrolment {
+impl EnrolledHost {
     pub(crate) fn new(name: &str, now: Timestamp) -> Self {
         Self {
             day: now.since(Timestamp::EPOCH).as_secs() / DAY_SECONDS,

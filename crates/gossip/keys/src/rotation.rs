@@ -18,7 +18,7 @@ use std::{
 
 use cluster_state::member_meta::{self, Kind};
 use memberlist::{JoinErrorKind, Key, Member};
-use sys::{task::blocking, text::suggest};
+use sys::{task::run_blocking_work, text::suggest};
 
 use crate::{
     exchange::{ExchangeError, ExchangeOutcome, SyncScope},
@@ -29,13 +29,13 @@ use crate::{
 
 /// Delay before an expulsion retires a key, so that all proxies get the new key and datagrams in
 /// flight arrive.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
+const KEY_RETIREMENT_DELAY: Duration = Duration::from_secs(1);
 /// Time that a change waits for gossip to declare a silent member dead. In a small cluster that
 /// takes about 4 s.
 const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of distribution rounds for one change. Without concurrent changes, four are
 /// enough.
-const ROUNDS_MAX: usize = 16;
+const DISTRIBUTION_ROUNDS_MAX: usize = 16;
 
 /// A change of the keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,12 +53,14 @@ pub enum KeyChange {
 impl KeyChange {
     /// Returns the next key document to distribute once all hosts have the one in `trust`; `None`
     /// if the change is complete.
-    fn next(self, trust: &Trust) -> Result<Option<KeyDocument>, ChangeError> {
+    fn next_document(self, trust: &Trust) -> Result<Option<KeyDocument>, ChangeError> {
         let document = &trust.document;
         let protection = document.protection;
         let next = match self {
-            Self::Rotate => document.has_next().then(|| document.with_next_in_use()),
-            Self::Finish if document.has_next() => return Err(ChangeError::Unused),
+            Self::Rotate => document
+                .has_next_key()
+                .then(|| document.with_next_key_as_primary()),
+            Self::Finish if document.has_next_key() => return Err(ChangeError::Unused),
             Self::Finish if protection == Protection::Open => {
                 Some(document.with_protection(Protection::Mixed))
             }
@@ -66,7 +68,7 @@ impl KeyChange {
                 let document = document.without_old_keys();
                 document.with_protection(Protection::Private)
             }),
-            Self::Expel => trust.next_without_expelled(new_key()?),
+            Self::Expel => trust.next_expulsion_step(new_key()?),
             Self::Open => match protection {
                 Protection::Private => Some(document.with_protection(Protection::Mixed)),
                 Protection::Mixed => Some(document.with_protection(Protection::Open)),
@@ -242,31 +244,31 @@ pub fn new_key() -> Result<Key, ChangeError> {
 ///
 /// # Errors
 /// If the change is not possible in the current state, or `without` names an unknown host.
-pub async fn change(
+pub async fn change_keys(
     store: &Arc<KeyStore>,
     change: KeyChange,
     without: &BTreeSet<String>,
 ) -> Result<ChangeReport, ChangeError> {
     store.require_membership()?;
-    let run = ChangeRun {
+    let run = KeyChangeRun {
         store,
         change,
         without,
     };
-    run.check_names().await?;
-    let previous = store.document();
+    run.check_excluded_host_names().await?;
+    let previous = store.key_document();
     run.begin().await?;
     // Another round is needed whenever this or another agent changes the keys, or a member dies.
-    for _ in 0..ROUNDS_MAX {
-        let document = store.document();
-        let mut report = run.distribute(&document).await;
+    for _ in 0..DISTRIBUTION_ROUNDS_MAX {
+        let document = store.key_document();
+        let mut report = run.distribute_keys(&document).await;
         let trust = store.trust();
         // This agent has adopted a newer document meanwhile. All hosts need that one before the
         // next step.
         if trust.document != document {
             continue;
         }
-        let next = change.next(&trust)?;
+        let next = change.next_document(&trust)?;
         report.is_done = next.is_none();
         // If the primary key is unchanged at the end, a concurrent change has overwritten the
         // rotation.
@@ -275,7 +277,9 @@ pub async fn change(
             return Err(ChangeError::Overtaken);
         }
         match next {
-            Some(next) if !run.has_blocker(&report.problems) => run.replace(document, next).await,
+            Some(next) if !run.has_blocker(&report.problems) => {
+                run.replace_document(document, next).await
+            }
             Some(_) if run.wait_for_failure_detection(&report.problems).await => {}
             _ => return Ok(report),
         }
@@ -283,29 +287,29 @@ pub async fn change(
     Err(ChangeError::Overtaken)
 }
 
-/// The parameters of one call to [`change`].
-struct ChangeRun<'a> {
+/// The parameters of one call to [`change_keys`].
+struct KeyChangeRun<'a> {
     store: &'a Arc<KeyStore>,
     change: KeyChange,
     without: &'a BTreeSet<String>,
 }
 
-impl ChangeRun<'_> {
+impl KeyChangeRun<'_> {
     /// Rejects unknown names in `without`. After a typo, the operator would wrongly believe that
     /// the intended host is locked out.
-    async fn check_names(&self) -> Result<(), ChangeError> {
+    async fn check_excluded_host_names(&self) -> Result<(), ChangeError> {
         if self.without.is_empty() || self.change == KeyChange::Expel {
             return Ok(());
         }
         // Other members may know of an offline host that this one has never seen.
-        let report = self.distribute(&self.store.document()).await;
+        let report = self.distribute_keys(&self.store.key_document()).await;
         // List hosts with problems first, so that they win among equally similar names.
         let mut known = Vec::from_iter(report.problems.into_keys());
         known.extend(report.confirmed);
         let Some(name) = self.without.iter().find(|name| !known.contains(name)) else {
             return Ok(());
         };
-        let nearest = suggest::nearest(name, &known).unwrap_or(&self.store.identity().name);
+        let nearest = suggest::nearest_name(name, &known).unwrap_or(&self.store.identity().name);
         Err(ChangeError::UnknownHost {
             name: name.clone(),
             nearest: nearest.to_owned(),
@@ -315,13 +319,13 @@ impl ChangeRun<'_> {
     /// Begins a change, unless an earlier one has to be continued.
     async fn begin(&self) -> Result<(), ChangeError> {
         let trust = self.store.trust();
-        let (document, next) = (trust.document.clone(), self.change.next(&trust)?);
+        let (document, next) = (trust.document.clone(), self.change.next_document(&trust)?);
         let first = match self.change {
             KeyChange::Rotate if next.is_none() => {
                 if document.protection != Protection::Private {
                     return Err(ChangeError::Unfinished);
                 }
-                let first = document.with_next(new_key()?);
+                let first = document.with_next_key(new_key()?);
                 Some(first.ok_or(ChangeError::Unfinished)?)
             }
             KeyChange::Finish if next.is_none() => return Err(ChangeError::Finished),
@@ -331,17 +335,17 @@ impl ChangeRun<'_> {
             _ => None,
         };
         if let Some(first) = first {
-            self.replace(document, first).await;
+            self.replace_document(document, first).await;
         }
         Ok(())
     }
 
     /// Replaces the document `before` with `new`. Does nothing if the keys have changed meanwhile,
     /// because all hosts must have the previous step first.
-    async fn replace(&self, before: KeyDocument, new: KeyDocument) {
+    async fn replace_document(&self, before: KeyDocument, new: KeyDocument) {
         let retires_keys = new.keys().count() < before.keys().count();
         if retires_keys && self.change == KeyChange::Expel {
-            tokio::time::sleep(SETTLE_TIME).await;
+            tokio::time::sleep(KEY_RETIREMENT_DELAY).await;
         }
         // The next round detects whether a concurrent change won.
         let replace = move |trust: &mut Trust| {
@@ -387,7 +391,7 @@ impl ChangeRun<'_> {
     }
 
     /// Sends the keys to all members, and compares their responses with `document`.
-    async fn distribute(&self, document: &KeyDocument) -> ChangeReport {
+    async fn distribute_keys(&self, document: &KeyDocument) -> ChangeReport {
         let store = self.store;
         let mut members = store.peers();
         let present: BTreeSet<String> = members.iter().map(|member| member.name.clone()).collect();
@@ -412,7 +416,7 @@ impl ChangeRun<'_> {
             report.add(member.name, problem);
         }
         let saving = store.clone();
-        let survives_restart = blocking(move || saving.survives_restart()).await;
+        let survives_restart = run_blocking_work(move || saving.survives_restart()).await;
         let own = store.identity().name.clone();
         // Another member may report a host as offline. Ignore that if this agent sees the host as a
         // member, or the host has fetched the key.
@@ -450,7 +454,7 @@ impl ChangeRun<'_> {
             KeyChange::Open if is_private => ManualKeysProblem::IsPrivate,
             KeyChange::Open => return None,
             // The host may already use the next key as its primary key.
-            _ if document.has_next() => return None,
+            _ if document.has_next_key() => return None,
             _ if !own.encrypts_with_key => ManualKeysProblem::EncryptsWithOld,
             KeyChange::Finish if !own.verify_outgoing => ManualKeysProblem::SendsPlainText,
             _ => return None,
@@ -473,7 +477,7 @@ fn problem_of_error(member: &Member, error: ExchangeError) -> KeyProblem {
         (Kind::Ours, ExchangeError::Compat(error)) if error.kind == JoinErrorKind::Unsupported => {
             KeyProblem::Older
         }
-        (Kind::Ours, ExchangeError::Compat(error)) if error.suggests_other_keys() => {
+        (Kind::Ours, ExchangeError::Compat(error)) if error.suggests_key_mismatch() => {
             KeyProblem::NoKey
         }
         (Kind::Ours, ExchangeError::Untrusted(_) | ExchangeError::Refused(_)) => KeyProblem::NoKey,

@@ -21,22 +21,22 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 /// Environment variable that holds the join token.
-pub const VARIABLE: &str = "SIDECAR_JOIN";
+pub const TOKEN_ENV_VAR: &str = "SIDECAR_JOIN";
 /// Default gossip port for seeds that do not specify a port.
-pub const SEED_PORT: u16 = 7946;
+pub const DEFAULT_SEED_PORT: u16 = 7946;
 /// Beginning of every token.
-pub const PREFIX: &str = "sidecar1-";
+pub const TOKEN_PREFIX: &str = "sidecar1-";
 /// Flag of a cluster that still has hosts without a key.
-const OPEN: u8 = 1;
+const FLAG_PLAINTEXT_GOSSIP: u8 = 1;
 /// Flag for `SIDECAR_PRIVATE`. Older versions refuse a token with it, and so never send in plain
 /// text.
-const PRIVATE: u8 = 2;
+const FLAG_PRIVATE: u8 = 2;
 /// Flags for the kind of join line. Older versions reject a guest's line.
-const HOST: u8 = 0;
-pub(crate) const GUEST: u8 = 4;
+const KIND_HOST: u8 = 0;
+pub(crate) const KIND_GUEST: u8 = 4;
 const CHECKSUM_BYTES: usize = 4;
 /// Minimum length after the prefix for a word to count as a token. Complete tokens are longer.
-const CHARS_MIN: usize = 24;
+const TOKEN_CHARS_MIN: usize = 24;
 /// Maximum number of lines of a wrapped token.
 const WRAPPED_LINES_MAX: usize = 64;
 
@@ -54,7 +54,8 @@ pub struct JoinToken {
     pub is_private: bool,
     /// Name of the cluster.
     pub cluster_name: String,
-    /// Hosts to join, as in `SIDECAR_SEEDS`, but with the default port [`SEED_PORT`] on every host.
+    /// Hosts to join, as in `SIDECAR_SEEDS`, but with the default port [`DEFAULT_SEED_PORT`] on
+    /// every host.
     pub seeds: Vec<String>,
 }
 
@@ -68,7 +69,7 @@ impl Secret {
     /// # Errors
     /// If the system has no random numbers.
     pub fn new() -> io::Result<Self> {
-        crate::random().map(Self)
+        crate::random_bytes().map(Self)
     }
 }
 
@@ -100,7 +101,7 @@ impl InvitationCredentials {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text does not begin like a token.
-    #[error("it does not begin with {PREFIX}")]
+    #[error("it does not begin with {TOKEN_PREFIX}")]
     Prefix,
     /// The checksum differs.
     #[error("it is truncated or mistyped: its checksum is wrong")]
@@ -119,11 +120,11 @@ pub enum TokenError {
 /// Returns whether `text` contains a token, even a damaged one.
 pub fn contains_token(text: &str) -> bool {
     let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
-    let mut rests = text.split(PREFIX).skip(1);
+    let mut rests = text.split(TOKEN_PREFIX).skip(1);
     rests.any(|rest| {
         let word = Vec::from_iter(rest.bytes().take_while(is_part));
         // Names of hosts and clusters may begin like a token, but are in lower case.
-        word.len() >= CHARS_MIN && word.iter().any(u8::is_ascii_uppercase)
+        word.len() >= TOKEN_CHARS_MIN && word.iter().any(u8::is_ascii_uppercase)
     })
 }
 
@@ -132,12 +133,12 @@ pub fn contains_token(text: &str) -> bool {
 ///
 /// # Errors
 /// If the text has no token, or not a complete one.
-pub fn find(text: &str) -> Result<Zeroizing<String>, TokenError> {
-    let (_, rest) = text.split_once(PREFIX).ok_or(TokenError::Prefix)?;
+pub fn extract_token(text: &str) -> Result<Zeroizing<String>, TokenError> {
+    let (_, rest) = text.split_once(TOKEN_PREFIX).ok_or(TokenError::Prefix)?;
     let pieces = rest.split(|char: char| !char.is_ascii_alphanumeric() && !"-_".contains(char));
     // Allocate once: reallocation would leave copies of the secret in memory.
     let mut token = Zeroizing::new(String::with_capacity(text.len()));
-    token.push_str(PREFIX);
+    token.push_str(TOKEN_PREFIX);
     for piece in pieces
         .filter(|piece| !piece.is_empty())
         .take(WRAPPED_LINES_MAX)
@@ -163,12 +164,13 @@ impl JoinToken {
 
     /// Returns the token as one word, without characters that a shell interprets.
     pub fn encode(&self) -> Zeroizing<String> {
-        self.encode_as(HOST)
+        self.encode_as(KIND_HOST)
     }
 
     pub(crate) fn encode_as(&self, kind: u8) -> Zeroizing<String> {
         let flag = |is_set, flag| if is_set { flag } else { 0 };
-        let flags = kind | flag(self.is_open, OPEN) | flag(self.is_private, PRIVATE);
+        let flags =
+            kind | flag(self.is_open, FLAG_PLAINTEXT_GOSSIP) | flag(self.is_private, FLAG_PRIVATE);
         let mut bytes = Zeroizing::new(vec![flags]);
         for part in [self.key.secret_bytes(), self.cluster_name.as_bytes()] {
             // Keys and cluster names never exceed 255 bytes.
@@ -179,7 +181,7 @@ impl JoinToken {
         bytes.extend_from_slice(self.seeds.join(",").as_bytes());
         let checksum = crc32fast::hash(&bytes);
         bytes.extend_from_slice(&checksum.to_be_bytes());
-        let mut text = Zeroizing::new(PREFIX.to_owned());
+        let mut text = Zeroizing::new(TOKEN_PREFIX.to_owned());
         BASE64URL_NOPAD.encode_append(&bytes, &mut text);
         text
     }
@@ -189,16 +191,16 @@ impl JoinToken {
     /// # Errors
     /// If the text is no token, or not a complete one.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        Self::parse_as(HOST, text)
+        Self::parse_as(KIND_HOST, text)
     }
 
     pub(crate) fn parse_as(kind: u8, text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
         let text = text
-            .strip_prefix(VARIABLE)
+            .strip_prefix(TOKEN_ENV_VAR)
             .and_then(|text| text.strip_prefix('='))
             .unwrap_or(text);
-        let text = text.strip_prefix(PREFIX).ok_or(TokenError::Prefix)?;
+        let text = text.strip_prefix(TOKEN_PREFIX).ok_or(TokenError::Prefix)?;
         let bytes = BASE64URL_NOPAD.decode(text.as_bytes());
         let bytes = Zeroizing::new(bytes.map_err(|_| TokenError::Checksum)?);
         let content = match bytes.split_last_chunk::<CHECKSUM_BYTES>() {
@@ -210,9 +212,9 @@ impl JoinToken {
             _ => return Err(TokenError::Checksum),
         };
         let token = Self::decode(content).ok_or(TokenError::Format)?;
-        match content.first().map(|flags| flags & GUEST) {
+        match content.first().map(|flags| flags & KIND_GUEST) {
             Some(found) if found == kind => Ok(token),
-            Some(GUEST) => Err(TokenError::OfGuest),
+            Some(KIND_GUEST) => Err(TokenError::OfGuest),
             _ => Err(TokenError::OfHost),
         }
     }
@@ -224,12 +226,12 @@ impl JoinToken {
         let seeds = std::str::from_utf8(seeds).ok()?;
         let is_invitation = seeds.starts_with(',');
         let seeds = seeds.split(',').filter(|seed| !seed.is_empty());
-        (flags & !(OPEN | PRIVATE | GUEST) == 0).then_some(())?;
+        (flags & !(FLAG_PLAINTEXT_GOSSIP | FLAG_PRIVATE | KIND_GUEST) == 0).then_some(())?;
         Some(Self {
             key: Key::new(key).ok()?,
             is_invitation,
-            is_open: flags & OPEN != 0,
-            is_private: flags & PRIVATE != 0,
+            is_open: flags & FLAG_PLAINTEXT_GOSSIP != 0,
+            is_private: flags & FLAG_PRIVATE != 0,
             cluster_name: String::from_utf8(cluster_name.to_vec()).ok()?,
             seeds: seeds.map(str::to_owned).collect(),
         })
@@ -345,7 +347,7 @@ mod tests {
         for known_flags in [flags_of_0_2, flags_of_0_3] {
             let parse = |text: &str| parse_as_released(text, known_flags);
             assert_eq!(parse(&invitation.encode()), expected(0));
-            assert_eq!(parse(&invitation.encode_as(GUEST)), None);
+            assert_eq!(parse(&invitation.encode_as(KIND_GUEST)), None);
         }
         // A version without tunnels must refuse it, or it would send in plain text.
         invitation.is_private = true;
@@ -370,7 +372,7 @@ mod tests {
     #[test]
     fn truncated_and_mistyped_tokens_are_recognised() {
         let text = token(&["10.0.0.1"]).encode();
-        for length in PREFIX.len()..text.len() {
+        for length in TOKEN_PREFIX.len()..text.len() {
             assert_eq!(JoinToken::parse(&text[..length]), Err(TokenError::Checksum));
         }
         let swapped = text.replace("BwcH", "BwcG");

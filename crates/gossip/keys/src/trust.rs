@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use catalog::{Fingerprint, Timestamp};
 use memberlist::Key;
-use net::host_key::{Pass, derive_key, fingerprint_of, has_pass};
+use net::host_key::{GossipKeyProof, derive_key, fingerprint_of, has_valid_proof};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -25,7 +25,7 @@ use crate::{
 
 /// How long an invitation admits the same host again. Without this limit, the host could bypass the
 /// retirement of a key.
-const READMIT_WINDOW: Duration = Duration::from_secs(120);
+const INVITATION_REUSE_WINDOW: Duration = Duration::from_secs(120);
 
 /// The access-control state that all agents of a cluster share.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub struct Peer {
     pub name: String,
     /// The peer's proofs that it has gossip keys. Those for its valid keys come first, in keyring
     /// order.
-    pub passes: Vec<Pass>,
+    pub passes: Vec<GossipKeyProof>,
 }
 
 /// Reason why a host is not trusted. The text is meant for the operator of that host.
@@ -96,14 +96,14 @@ pub fn truncate_to_seconds(time: Timestamp) -> Timestamp {
     Timestamp::from_unix_nanos(time.as_unix_nanos() / 1_000_000_000 * 1_000_000_000)
 }
 
-fn id_of(key: &Key) -> Id {
+fn key_id(key: &Key) -> Id {
     fingerprint_of(&derive_key(key.secret_bytes()).0)
 }
 
 impl Peer {
     /// Whether the peer has proved that it has this gossip key.
     pub(crate) fn has_key(&self, key: &Key) -> bool {
-        has_pass(
+        has_valid_proof(
             self.fingerprint,
             &self.passes,
             &derive_key(key.secret_bytes()),
@@ -112,20 +112,26 @@ impl Peer {
 }
 
 /// Computes a host's passes: its proofs that it has each of these gossip keys.
-pub(crate) fn passes<'a>(host: Fingerprint, keys: impl Iterator<Item = &'a Key>) -> Vec<Pass> {
-    let pass = |key: &Key| Pass::new(&derive_key(key.secret_bytes()), host);
+pub(crate) fn key_proofs<'a>(
+    host: Fingerprint,
+    keys: impl Iterator<Item = &'a Key>,
+) -> Vec<GossipKeyProof> {
+    let pass = |key: &Key| GossipKeyProof::new(&derive_key(key.secret_bytes()), host);
     keys.map(pass).collect()
 }
 
 impl Trust {
     /// Computes the passes (proofs of key possession) of `host` for all known keys. Retired keys
     /// are included, so that a peer that was offline during a key change can verify one.
-    pub(crate) fn passes(&self, host: Fingerprint) -> Vec<Pass> {
-        passes(host, self.document.keys().chain(self.document.retired()))
+    pub(crate) fn key_proofs(&self, host: Fingerprint) -> Vec<GossipKeyProof> {
+        key_proofs(
+            host,
+            self.document.keys().chain(self.document.retired_keys()),
+        )
     }
 
     fn is_compromised(&self, key: &Key) -> bool {
-        !self.roster.expulsions.is_empty() && self.roster.is_compromised(id_of(key))
+        !self.roster.expulsions.is_empty() && self.roster.is_compromised(key_id(key))
     }
 
     /// Whether an expelled host may have one of the valid keys.
@@ -144,7 +150,7 @@ impl Trust {
     pub(crate) fn authorize(&self, peer: &Peer) -> Result<(), Rejection> {
         self.reject_expelled(peer.fingerprint)?;
         let is_enrolled = self.roster.hosts.contains_key(&peer.fingerprint);
-        let newest_first = self.document.retired().iter().rev();
+        let newest_first = self.document.retired_keys().iter().rev();
         let owed = newest_first.take_while(|key| self.is_compromised(key));
         let mut keys = self.document.keys().chain(owed);
         let is_trusted =
@@ -181,7 +187,7 @@ impl Trust {
     /// Redeems for `peer` an invitation that this host (`own`) created, and from then on treats the
     /// peer as having the gossip keys. For a short time the peer may redeem it again, in case it
     /// lost the response or its first request was a trial join.
-    pub(crate) fn admit(
+    pub(crate) fn redeem_invitation(
         &mut self,
         own: Fingerprint,
         secret: &[u8],
@@ -193,7 +199,7 @@ impl Trust {
         let invitation = invitation.filter(|invitation| invitation.made.fingerprint == own);
         let invitation = invitation.ok_or(Rejection::Forgotten)?;
         let is_recent = |act: &HostAction| {
-            act.fingerprint == peer.fingerprint && now < act.at.plus(READMIT_WINDOW)
+            act.fingerprint == peer.fingerprint && now < act.at.plus(INVITATION_REUSE_WINDOW)
         };
         let is_repeated = invitation.admitted.iter().any(is_recent)
             && self.roster.hosts.contains_key(&peer.fingerprint);
@@ -214,14 +220,14 @@ impl Trust {
             InvitationState::Cancelled => return Err(Rejection::Cancelled),
         }
         self.roster.enrol(peer.fingerprint, &peer.name, now);
-        peer.passes = self.passes(peer.fingerprint);
+        peer.passes = self.key_proofs(peer.fingerprint);
         Ok(())
     }
 
     /// Adopts the keys and roster received for an invitation, unless they are outdated because the
     /// inviter has missed a change. Returns whether they were adopted.
-    pub(crate) fn adopt_granted(&mut self, granted: Self) -> bool {
-        let is_new = !self.document.knows(granted.document.primary());
+    pub(crate) fn adopt_from_inviter(&mut self, granted: Self) -> bool {
+        let is_new = !self.document.is_known_key(granted.document.primary());
         if is_new {
             *self = granted;
         }
@@ -264,7 +270,7 @@ impl Trust {
     fn mark_compromised(&mut self, other: &Self) {
         let is_ours = |key: &&Key| self.document.keys().any(|own| own == *key);
         let foreign = other.document.keys().filter(|key| !is_ours(key));
-        let foreign = Vec::from_iter(foreign.map(id_of));
+        let foreign = Vec::from_iter(foreign.map(key_id));
         for (id, expulsion) in &mut self.roster.expulsions {
             if !other.roster.expulsions.contains_key(id) {
                 expulsion.compromised.extend(&foreign);
@@ -284,7 +290,7 @@ impl Trust {
             made,
             host: host.to_owned(),
             fingerprints,
-            compromised: self.document.keys().map(id_of).collect(),
+            compromised: self.document.keys().map(key_id).collect(),
         };
         self.roster.expulsions.insert(id, expulsion);
         for invitation in self.roster.invitations.values_mut() {
@@ -311,21 +317,21 @@ impl Trust {
     /// Returns the next step towards keys that no expelled host has, to be distributed once all
     /// hosts have the current keys; `None` when done. `new_key` is used if the step needs a new
     /// key.
-    pub(crate) fn next_without_expelled(&self, new_key: Key) -> Option<KeyDocument> {
+    pub(crate) fn next_expulsion_step(&self, new_key: Key) -> Option<KeyDocument> {
         let document = &self.document;
         if !self.is_compromised(document.primary()) {
             let retire = || document.without_keys(|key| self.is_compromised(key));
             return self.has_compromised_key().then(retire);
         }
         if document
-            .next()
+            .next_key()
             .is_some_and(|next| !self.is_compromised(next))
         {
-            return Some(document.with_next_in_use());
+            return Some(document.with_next_key_as_primary());
         }
         // If the keyring is full, retire the old keys first.
-        let with_room = || document.without_old_keys().with_next(new_key.clone());
-        document.with_next(new_key.clone()).or_else(with_room)
+        let with_room = || document.without_old_keys().with_next_key(new_key.clone());
+        document.with_next_key(new_key.clone()).or_else(with_room)
     }
 }
 

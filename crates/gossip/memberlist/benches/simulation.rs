@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! cargo bench -p memberlist --bench simulation -- [losses|lifeguard|detection|power|small|pace]
-//!     [--minutes N]   wall time for `measure_false_deaths`, default 3
+//!     [--minutes N]   wall time for `losses`, default 3
 //!     [--hours N]     instead: virtual time for `measure_false_deaths` and `pace`
 //!     [--hosts N]     one size for `pace`, instead of 10 to 10,000
 //! ```
@@ -58,14 +58,14 @@ fn name(id: HostId) -> String {
 
 fn cluster(seed: u64, hosts: usize, change: impl Fn(&mut Config)) -> Network {
     let mut network = Network::new(seed, Instant::now());
-    network.set_recording(false);
+    network.set_event_recording(false);
     for id in 0..hosts {
         let mut config = Network::config(name(id), id);
         // Compression is most of the work when a thousand hosts join each other, and it does not
         // change which messages arrive.
         config.compression = false;
         change(&mut config);
-        if let Err(error) = network.add(config) {
+        if let Err(error) = network.add_host(config) {
             println!("settings: {error}");
         }
         if id > 0 {
@@ -122,12 +122,12 @@ fn measure_speed(hours: Option<f64>, hosts: Option<f64>) {
 /// Creates a cluster that is complete from the start and exchanges states without encoding them.
 fn prefilled_cluster(seed: u64, hosts: usize) -> Network {
     let mut network = Network::new(seed, Instant::now());
-    network.set_recording(false);
-    network.set_measuring(true);
+    network.set_event_recording(false);
+    network.set_skip_table_encoding(true);
     for id in 0..hosts {
         let mut config = Network::config(name(id), id);
         config.compression = false;
-        if let Err(error) = network.add(config) {
+        if let Err(error) = network.add_host(config) {
             println!("settings: {error}");
         }
     }
@@ -225,12 +225,12 @@ fn lifeguard() {
 /// Returns the deaths reported by any host, and those of hosts that were never stalled.
 fn stress(stall: u64, hosts: usize, change: impl Fn(&mut Config)) -> (usize, usize) {
     let mut network = cluster(3, hosts, change);
-    network.set_recording(true);
+    network.set_event_recording(true);
     let end = network.elapsed() + 10 * MINUTE;
     let begin = network.elapsed();
     while network.elapsed() < end {
         for id in 0..hosts / 4 {
-            network.stall(id, SECOND * stall as u32);
+            network.pause_reads(id, SECOND * stall as u32);
         }
         network.run_for(SECOND * stall as u32 + 5 * SECOND);
     }
@@ -274,14 +274,15 @@ fn measure_detection() {
                 |node: &memberlist::node::Node| node.member(&name).map(|member| member.state);
             let doubted = |network: &Network| {
                 network
-                    .running()
+                    .running_nodes()
                     .any(|(_, node)| state(node) != Some(NodeState::Alive))
             };
             let dead =
                 |state: Option<NodeState>| state.is_none_or(|state| state == NodeState::Dead);
-            let first = |network: &Network| network.running().any(|(_, node)| dead(state(node)));
+            let first =
+                |network: &Network| network.running_nodes().any(|(_, node)| dead(state(node)));
             let everywhere =
-                |network: &Network| network.running().all(|(_, node)| dead(state(node)));
+                |network: &Network| network.running_nodes().all(|(_, node)| dead(state(node)));
             for (sum, done) in
                 sums.iter_mut()
                     .zip([&doubted as &dyn Fn(&Network) -> bool, &first, &everywhere])
@@ -321,7 +322,7 @@ fn measure_power_cuts() {
                 let name = name(victim);
                 let begin = network.elapsed();
                 network.wait_until(5 * MINUTE, |network| {
-                    network.running().all(|(_, node)| {
+                    network.running_nodes().all(|(_, node)| {
                         let state = node.member(&name).map(|member| member.state);
                         state.is_none_or(|state| state == NodeState::Dead)
                     })
@@ -362,7 +363,7 @@ fn measure_small_clusters() {
                 network.set_faults(Faults::default());
                 for tenth in 0..350 {
                     if network
-                        .running()
+                        .running_nodes()
                         .any(|(_, node)| node.members().len() < hosts)
                     {
                         longest = longest.max(SECOND * tenth / 10);
@@ -405,14 +406,14 @@ fn measure_small_clusters() {
         });
     }
     row("observer deaf for 4 s".to_owned(), &|network| {
-        network.stall(0, 4 * SECOND);
+        network.pause_reads(0, 4 * SECOND);
         network.run_for(4 * SECOND);
     });
     for millis in [1500, 2000, 2500, 3000, 4000, 6000, 8000] {
         row(format!("host cut off for {millis} ms"), &|network| {
             network.partition(&[&[1]]);
             network.run_for(Duration::from_millis(millis));
-            network.heal();
+            network.heal_partition();
         });
     }
 }

@@ -19,7 +19,8 @@ pub mod wire;
 #[cfg(feature = "driver")]
 pub use driver::{
     APP_CONNECTION_MARK, AppChannels, AppConnection, ConnectionPermit, Delegate, Handle, JoinError,
-    JoinErrorKind, JoinOutcome, KeysInUse, SharedPort, StartError, Stats, start, start_sharing,
+    JoinErrorKind, JoinOutcome, KeysInUse, SharedPort, StartError, Stats, start,
+    start_on_shared_port,
 };
 pub use node::{
     CLUSTER_NAME_BYTES_MAX, ClusterId, Config, Event, LostMember, Member, Membership,

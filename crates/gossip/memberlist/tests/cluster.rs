@@ -15,7 +15,7 @@ fn hosts(seed: u64, count: usize) -> Network {
     let mut network = Network::new(seed, Instant::now());
     for id in 0..count {
         let config = Network::config(name(id), id);
-        network.add(config).expect("valid settings");
+        network.add_host(config).expect("valid settings");
     }
     network
 }
@@ -58,7 +58,7 @@ fn healthy_network_causes_no_suspicion() {
     let mut network = cluster(1, 20);
     network.run_for(SECOND * 600);
     assert!(network.converged());
-    for (_, node) in network.running() {
+    for (_, node) in network.running_nodes() {
         assert_eq!(node.counters().suspicions, 0);
         assert_eq!(node.health_score(), 0);
         assert!(node.counters().probes_succeeded > 500);
@@ -177,14 +177,14 @@ fn tables_are_exchanged_only_if_digests_differ() {
         config.gossip_interval = Duration::ZERO;
         config.rejoin_interval = Duration::ZERO;
         config.eager_bytes_per_interval = 0;
-        network.add(config).expect("valid settings");
+        network.add_host(config).expect("valid settings");
         if id > 0 {
             network.join(id, 0);
         }
     }
     let everywhere = |count| {
         move |network: &Network| {
-            let mut nodes = network.running();
+            let mut nodes = network.running_nodes();
             nodes.all(|(_, node)| node.members().len() == count)
         }
     };
@@ -204,7 +204,7 @@ fn tables_are_exchanged_only_if_digests_differ() {
     };
     quiet(&mut network);
     network.with_node(3, |node, now| {
-        let mut table = node.push_pull(false);
+        let mut table = node.local_push_pull_state(false);
         table.nodes.truncate(1);
         table.nodes[0].name = "newcomer".to_owned();
         table.nodes[0].port = 7777;

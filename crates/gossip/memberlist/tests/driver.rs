@@ -203,7 +203,7 @@ async fn tables_are_omitted_if_both_sides_support_it() {
     for events_rx in [&mut a_events_rx, &mut b_events_rx] {
         assert_eq!(next_state(events_rx).await.0, "everything");
     }
-    a.exchange(b.local_addr());
+    a.start_state_exchange(b.local_addr());
     let opening = next_state(&mut b_events_rx).await.0;
     let reply = next_state(&mut a_events_rx).await.0;
     let digest = opening.strip_prefix(b"opening ").expect("brief");
@@ -228,7 +228,7 @@ async fn exchange_without_tables_has_none_on_the_wire() {
         let announcement = Message::Alive(alive_at(name, addr, 1));
         send(&socket, &a, &encode(&announcement)).await;
         wait_for_members(&[&a], &["a", name]).await;
-        a.exchange(addr);
+        a.start_state_exchange(addr);
         let request = next_request().await;
         assert_eq!(request.nodes.is_empty(), is_brief, "{name}");
         assert_eq!(request.user_state.starts_with(b"opening "), is_brief);

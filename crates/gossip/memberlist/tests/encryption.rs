@@ -99,7 +99,7 @@ async fn members_with_and_without_a_key_count_unreadable_input() {
 }
 
 fn decoded(envelope: &Envelope, side: StreamSide, bytes: &[u8]) -> StreamMessage {
-    match StreamDecoder::enveloped(filter("default"), envelope.clone(), side).feed(bytes) {
+    match StreamDecoder::with_envelope(filter("default"), envelope.clone(), side).feed(bytes) {
         Ok(StreamProgress::Complete(message)) => message,
         other => panic!("{other:?}"),
     }
@@ -271,7 +271,7 @@ impl Delegate for Secretive {
         Bytes::new()
     }
 
-    fn secret_reply(&self, theirs: &Bytes) -> Option<Bytes> {
+    fn reply_to_encrypted_query(&self, theirs: &Bytes) -> Option<Bytes> {
         (theirs == "secret?").then(|| "secret!".into())
     }
 }
@@ -311,7 +311,7 @@ async fn secret_query_of_a_member_is_not_counted_as_invalid() {
     let (member, _member_events_rx) = start(permissive("member", &[1])).await;
     join(&member, &plain).await;
     let reply = member.query_encrypted(plain.local_addr(), "secret?".into());
-    assert!(reply.await.expect_err("no key").suggests_other_keys());
+    assert!(reply.await.expect_err("no key").suggests_key_mismatch());
     let stranger = Config {
         keyring: ring(&[1]),
         ..config_at("stranger", "127.0.0.2")

@@ -200,7 +200,7 @@ fn check_stream(
     check_plain_stream(sender, name, &plain, &decoded["inner"]);
 
     let expected = StreamDecoder::new(sender.filter()).feed(&plain).unwrap();
-    let decoder = StreamDecoder::enveloped(sender.filter(), envelope.clone(), side);
+    let decoder = StreamDecoder::with_envelope(sender.filter(), envelope.clone(), side);
     assert_eq!(feed_bytewise(decoder, name, bytes), expected, "{name}");
     let mut without_key = StreamDecoder::new(sender.filter());
     assert!(without_key.feed(bytes).is_err(), "{name}");

@@ -21,7 +21,9 @@ pub(super) struct Audit {
 impl SimulatedCluster {
     /// Returns the actual status of all instances on running hosts, by host and instance.
     fn actual_statuses(&self) -> BTreeMap<(&str, &str), Status> {
-        let own = self.running().flat_map(|(_, host)| host.own_services());
+        let own = self
+            .running_hosts()
+            .flat_map(|(_, host)| host.own_services());
         own.map(|service| ((&*service.hostname, &*service.id), service.status))
             .collect()
     }
@@ -31,7 +33,7 @@ impl SimulatedCluster {
         let truth = self.actual_statuses();
         // Equal digests mean equal live records, so one snapshot of each digest is enough.
         let mut kinds: BTreeMap<u64, (&Snapshot, usize)> = BTreeMap::new();
-        for (_, host) in self.running() {
+        for (_, host) in self.running_hosts() {
             let snapshot = host.snapshot();
             let kind = kinds.entry(snapshot.digest.root());
             kind.or_insert((snapshot, 0)).1 += 1;
@@ -52,16 +54,16 @@ impl SimulatedCluster {
 
     /// Describes the state of each host and lists each wrong record, for debugging.
     #[cfg(test)]
-    pub(super) fn errors(&self) -> String {
+    pub(super) fn describe_errors(&self) -> String {
         let truth = self.actual_statuses();
         let mut lines = Vec::new();
-        for (id, host) in self.running() {
+        for (id, host) in self.running_hosts() {
             let snapshot = host.snapshot();
             lines.push(format!(
                 "host {id}: digest {:016x}, {} members, {:?}",
                 snapshot.digest.root(),
                 snapshot.members.size(),
-                host.core().counters(),
+                host.state_machine().counters(),
             ));
             for record in snapshot.services() {
                 let is = truth.get(&(&*record.hostname, &*record.id)).copied();

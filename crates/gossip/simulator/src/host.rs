@@ -23,7 +23,7 @@ use health::LocalUpdate;
 use sys::backoff::Backoff;
 
 /// Update for an instance whose check has a result.
-fn present_update(service: Service) -> LocalUpdate {
+fn instance_present_update(service: Service) -> LocalUpdate {
     LocalUpdate::Present {
         service,
         checked: true,
@@ -90,7 +90,7 @@ pub(super) struct HostSettings {
 impl SimulatedHost {
     /// Creates a host that has been a member for long: `replica` contains all records already,
     /// including those of `own`.
-    pub(super) fn established(
+    pub(super) fn new_established_member(
         settings: HostSettings,
         replica: Replica,
         own: Vec<Service>,
@@ -135,7 +135,7 @@ impl SimulatedHost {
 
     /// The cluster state machine, including its clock estimate.
     #[cfg(test)]
-    pub(super) fn core(&self) -> &ClusterMachine {
+    pub(super) fn state_machine(&self) -> &ClusterMachine {
         &self.core
     }
 
@@ -171,7 +171,8 @@ impl SimulatedHost {
         }
         for service in self.own.clone() {
             if !before.contains(&service) {
-                self.core.handle_local_update(present_update(service), now);
+                self.core
+                    .handle_local_update(instance_present_update(service), now);
             }
         }
         self.execute_actions(now.monotonic, node)
@@ -186,7 +187,8 @@ impl SimulatedHost {
     fn announce_all(&mut self, now: Instant) {
         let now = self.clock.now(now);
         for service in self.own.clone() {
-            self.core.handle_local_update(present_update(service), now);
+            self.core
+                .handle_local_update(instance_present_update(service), now);
         }
     }
 
@@ -220,13 +222,13 @@ impl SimulatedHost {
                     let member = node.member(&with);
                     requests.extend(member.map(|member| exchange(member.addr, false)));
                 }
-                Action::CatchUp(None) => node.exchange_with_any(),
+                Action::CatchUp(None) => node.exchange_with_random_member(),
                 // The simulation gives no drain commands, and follows members by itself.
                 Action::StoreDrains(_) | Action::Applied { .. } | Action::MemberChanged(_) => {}
                 Action::Changed(change) => {
                     let at = now.saturating_duration_since(self.clock.start);
                     let mut watch = self.watch.borrow_mut();
-                    watch.received(self.id, &change.service, at);
+                    watch.record_arrival(self.id, &change.service, at);
                 }
             }
         }
@@ -317,7 +319,7 @@ impl Application for SimulatedHost {
 
     fn reply_without_table(&self, now: Instant, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let clock = self.clock.now(now).wall;
-        anti_entropy::brief_reply(self.snapshot(), theirs, clock, members)
+        anti_entropy::reply_without_member_table(self.snapshot(), theirs, clock, members)
     }
 
     fn restarted(&self, now: Instant) -> Self {
@@ -336,7 +338,7 @@ impl Application for SimulatedHost {
             joined: false,
             join_attempted: false,
             join_at: Some(now),
-            join_pauses: join::BACKOFF,
+            join_pauses: join::JOIN_BACKOFF,
             starts,
             watch: self.watch.clone(),
         }

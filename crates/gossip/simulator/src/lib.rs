@@ -51,12 +51,12 @@ pub fn run(options: &Options, colours: bool) -> anyhow::Result<String> {
     })?;
     progress.finish();
     if let Some(path) = &options.plot {
-        std::fs::write(path, plot::svg(&report))
+        std::fs::write(path, plot::render_svg(&report))
             .with_context(|| format!("the picture cannot be written to {}", path.display()))?;
     }
     Ok(match options.json {
-        true => report.json(),
-        false => table::text(&report, colours),
+        true => report.to_json(),
+        false => table::render_text(&report, colours),
     })
 }
 

@@ -15,18 +15,18 @@ use super::{
     units,
 };
 
-const WIDTH: f64 = 900.0;
-const HEIGHT: f64 = 700.0;
+const SVG_WIDTH: f64 = 900.0;
+const SVG_HEIGHT: f64 = 700.0;
 /// Left and right edge of both panels.
-const LEFT: f64 = 84.0;
-const RIGHT: f64 = 860.0;
+const PANEL_LEFT_X: f64 = 84.0;
+const PANEL_RIGHT_X: f64 = 860.0;
 /// Top edge of each panel.
-const SPREAD_TOP: f64 = 110.0;
-const TRAFFIC_TOP: f64 = 420.0;
+const SPREAD_PANEL_TOP_Y: f64 = 110.0;
+const TRAFFIC_PANEL_TOP_Y: f64 = 420.0;
 const PANEL_HEIGHT: f64 = 230.0;
 
 /// The shares of hosts whose arrival times are printed, each with its label.
-const MARKS: [(f64, &str); 3] = [(0.5, "50 %"), (0.99, "99 %"), (0.999, "99.9 %")];
+const LABELLED_HOST_SHARES: [(f64, &str); 3] = [(0.5, "50 %"), (0.99, "99 %"), (0.999, "99.9 %")];
 /// Maximum number of points in a line of the traffic panel: more cannot be told apart.
 const POINTS_MAX: usize = 400;
 
@@ -34,102 +34,115 @@ const POINTS_MAX: usize = 400;
 type Line = (&'static str, Vec<(f64, f64)>);
 
 /// Returns the plot as an XML document.
-pub fn svg(report: &Report) -> String {
+pub fn render_svg(report: &Report) -> String {
     let title = format!(
         "How changes spread among {}",
         report.settings.describe_cluster()
     );
     let mut canvas = Canvas(format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" \
-         width=\"{WIDTH}\" height=\"{HEIGHT}\" role=\"img\">\n\
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {SVG_WIDTH} {SVG_HEIGHT}\" \
+         width=\"{SVG_WIDTH}\" height=\"{SVG_HEIGHT}\" role=\"img\">\n\
          <title>{title}</title>\n<style>\n{}</style>\n\
-         <rect class=\"back\" width=\"{WIDTH}\" height=\"{HEIGHT}\"/>\n",
+         <rect class=\"back\" width=\"{SVG_WIDTH}\" height=\"{SVG_HEIGHT}\"/>\n",
         include_str!("plot/style.css")
     ));
-    canvas.text("title", (24.0, 34.0), &title);
-    canvas.text("note", (24.0, 56.0), &report.settings.describe_run());
-    canvas.spread(report.spread.as_ref());
-    canvas.traffic(&report.traffic);
+    canvas.draw_text("title", (24.0, 34.0), &title);
+    canvas.draw_text("note", (24.0, 56.0), &report.settings.describe_run());
+    canvas.draw_spread_panel(report.spread.as_ref());
+    canvas.draw_traffic_panel(&report.traffic);
     canvas.0 + "</svg>\n"
 }
 
 struct Canvas(String);
 
 impl Canvas {
-    fn spread(&mut self, spread: Option<&Spread>) {
+    fn draw_spread_panel(&mut self, spread: Option<&Spread>) {
         let heading = "Hosts that know of a change, by the time since the change";
         let Some(spread) = spread else {
-            return self.heading(SPREAD_TOP, heading, "no change was made");
+            return self.draw_heading(SPREAD_PANEL_TOP_Y, heading, "no change was made");
         };
         let Some(last) = spread.curve.last() else {
-            return self.heading(SPREAD_TOP, heading, "no host heard of a change");
+            return self.draw_heading(SPREAD_PANEL_TOP_Y, heading, "no host heard of a change");
         };
-        self.heading(SPREAD_TOP, heading, &spread.describe_reach());
-        let x = Axis::logarithmic(1.0, last.ms, units::millis);
+        self.draw_heading(SPREAD_PANEL_TOP_Y, heading, &spread.describe_reach());
+        let x = Axis::logarithmic(1.0, last.ms, units::format_millis);
         let y = Axis::linear(100.0, |percent| format!("{percent} %"));
         // The curve continues horizontally to both edges.
         let mut points = vec![(0.0, 0.0)];
         points.extend((spread.curve.iter()).map(|point| (point.ms, point.share * 100.0)));
         points.push((f64::INFINITY, last.share * 100.0));
-        self.panel(SPREAD_TOP, &x, &y, &[("mean", points)]);
-        for ((share, name), below_top) in MARKS.into_iter().zip([176.0, 198.0, 220.0]) {
+        self.draw_panel(SPREAD_PANEL_TOP_Y, &x, &y, &[("mean", points)]);
+        for ((share, name), below_top) in
+            LABELLED_HOST_SHARES.into_iter().zip([176.0, 198.0, 220.0])
+        {
             if let Some(point) = spread.curve.iter().find(|point| point.share >= share) {
-                let label = format!("{name}: {}", units::millis(point.ms.max(0.0)));
-                self.text("mean end", (RIGHT - 8.0, SPREAD_TOP + below_top), &label);
+                let label = format!("{name}: {}", units::format_millis(point.ms.max(0.0)));
+                self.draw_text(
+                    "mean end",
+                    (PANEL_RIGHT_X - 8.0, SPREAD_PANEL_TOP_Y + below_top),
+                    &label,
+                );
             }
         }
     }
 
-    fn traffic(&mut self, samples: &[TrafficSample]) {
+    fn draw_traffic_panel(&mut self, samples: &[TrafficSample]) {
         let heading = "Sent by a host, by the virtual time since the start";
         let Some(last) = samples.last() else {
-            return self.heading(TRAFFIC_TOP, heading, "no traffic was sampled");
+            return self.draw_heading(TRAFFIC_PANEL_TOP_Y, heading, "no traffic was sampled");
         };
         let lines = [
-            ("max", peaks(samples, |load| load.max)),
-            ("p99", peaks(samples, |load| load.p99)),
-            ("mean", peaks(samples, |load| load.mean)),
+            ("max", downsample_to_peaks(samples, |load| load.max)),
+            ("p99", downsample_to_peaks(samples, |load| load.p99)),
+            ("mean", downsample_to_peaks(samples, |load| load.mean)),
         ];
         let legend =
             (lines.each_ref()).map(|(name, _)| format!("<tspan class=\"{name}\">{name}</tspan>"));
-        self.heading(TRAFFIC_TOP, heading, &legend.join(", "));
+        self.draw_heading(TRAFFIC_PANEL_TOP_Y, heading, &legend.join(", "));
         let rates = lines.iter().flat_map(|(_, points)| points);
         let rates = rates.map(|(_, rate)| *rate).filter(|rate| *rate > 0.0);
         let low = rates.clone().reduce(f64::min).unwrap_or(0.0);
         let x = Axis::linear(last.at_s, |seconds| format!("{seconds} s"));
         // On a linear axis, one busy host would flatten the mean.
-        let y = Axis::logarithmic(low, rates.fold(0.0, f64::max), units::rate);
-        self.panel(TRAFFIC_TOP, &x, &y, &lines);
+        let y = Axis::logarithmic(low, rates.fold(0.0, f64::max), units::format_rate);
+        self.draw_panel(TRAFFIC_PANEL_TOP_Y, &x, &y, &lines);
     }
 
-    fn heading(&mut self, top: f64, heading: &str, note: &str) {
-        self.text("heading", (LEFT, top - 14.0), heading);
-        self.text("note end", (RIGHT, top - 14.0), note);
+    fn draw_heading(&mut self, top: f64, heading: &str, note: &str) {
+        self.draw_text("heading", (PANEL_LEFT_X, top - 14.0), heading);
+        self.draw_text("note end", (PANEL_RIGHT_X, top - 14.0), note);
     }
 
     /// Draws a grid with labels, and the lines in it.
-    fn panel(&mut self, top: f64, x: &Axis, y: &Axis, lines: &[Line]) {
+    fn draw_panel(&mut self, top: f64, x: &Axis, y: &Axis, lines: &[Line]) {
         let bottom = top + PANEL_HEIGHT;
-        let column = |value| LEFT + x.position(value) * (RIGHT - LEFT);
+        let column = |value| PANEL_LEFT_X + x.position(value) * (PANEL_RIGHT_X - PANEL_LEFT_X);
         let row = |value| bottom - y.position(value) * PANEL_HEIGHT;
         for &tick in &x.ticks {
-            self.polyline("grid", [(column(tick), top), (column(tick), bottom)]);
-            self.text("middle", (column(tick), bottom + 20.0), &(x.label)(tick));
+            self.draw_polyline("grid", [(column(tick), top), (column(tick), bottom)]);
+            self.draw_text("middle", (column(tick), bottom + 20.0), &(x.label)(tick));
         }
         for &tick in &y.ticks {
-            self.polyline("grid", [(LEFT, row(tick)), (RIGHT, row(tick))]);
-            self.text("end", (LEFT - 8.0, row(tick) + 4.5), &(y.label)(tick));
+            self.draw_polyline(
+                "grid",
+                [(PANEL_LEFT_X, row(tick)), (PANEL_RIGHT_X, row(tick))],
+            );
+            self.draw_text(
+                "end",
+                (PANEL_LEFT_X - 8.0, row(tick) + 4.5),
+                &(y.label)(tick),
+            );
         }
         for (class, points) in lines {
-            self.polyline(class, points.iter().map(|&(x, y)| (column(x), row(y))));
+            self.draw_polyline(class, points.iter().map(|&(x, y)| (column(x), row(y))));
         }
     }
 
-    fn text(&mut self, class: &str, (x, y): (f64, f64), text: &str) {
+    fn draw_text(&mut self, class: &str, (x, y): (f64, f64), text: &str) {
         self.0 += &format!("<text class=\"{class}\" x=\"{x:.1}\" y=\"{y:.1}\">{text}</text>\n");
     }
 
-    fn polyline(&mut self, class: &str, pixels: impl IntoIterator<Item = (f64, f64)>) {
+    fn draw_polyline(&mut self, class: &str, pixels: impl IntoIterator<Item = (f64, f64)>) {
         let pixels = pixels.into_iter().map(|(x, y)| format!("{x:.1},{y:.1}"));
         let points = pixels.collect::<Vec<_>>().join(" ");
         self.0 += &format!("<polyline class=\"{class}\" points=\"{points}\"/>\n");
@@ -138,7 +151,7 @@ impl Canvas {
 
 /// Returns one rate of the samples over time. Neighbouring samples are merged to their largest
 /// value, so that at most `POINTS_MAX` remain and no peak is lost.
-fn peaks(samples: &[TrafficSample], rate: fn(&Load) -> f64) -> Vec<(f64, f64)> {
+fn downsample_to_peaks(samples: &[TrafficSample], rate: fn(&Load) -> f64) -> Vec<(f64, f64)> {
     let peak = |samples: &[TrafficSample]| {
         let rates = samples
             .iter()

@@ -10,9 +10,9 @@ use super::units;
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// Return to the start of the line and disable wrapping: a line that is too long for the terminal
 /// is truncated instead of continued on the next one.
-const LINE_START: &str = "\r\x1b[?7l";
+const LINE_START_ESCAPE: &str = "\r\x1b[?7l";
 /// Clear the rest of a longer previous line, and enable wrapping again.
-const LINE_END: &str = "\x1b[K\x1b[?7h";
+const LINE_END_ESCAPE: &str = "\x1b[K\x1b[?7h";
 
 /// Prints the progress of a run.
 pub(super) struct Progress<W> {
@@ -49,9 +49,9 @@ impl<W: io::Write> Progress<W> {
             return;
         }
         self.drawn = wall;
-        let line = self.line(at, wall);
+        let line = self.format_line(at, wall);
         if self.is_terminal {
-            self.write(&format!("{LINE_START}{line}{LINE_END}"));
+            self.write(&format!("{LINE_START_ESCAPE}{line}{LINE_END_ESCAPE}"));
         } else {
             self.write(&format!("{line}\n"));
         }
@@ -60,15 +60,15 @@ impl<W: io::Write> Progress<W> {
     /// Clears the line, so that subsequent output begins on an empty one.
     pub(super) fn finish(mut self) {
         if self.is_terminal {
-            self.write(&format!("{LINE_START}{LINE_END}"));
+            self.write(&format!("{LINE_START_ESCAPE}{LINE_END_ESCAPE}"));
         }
     }
 
     /// Estimates the remaining time from the speed of the current phase only: phases differ much in
     /// their load.
-    fn line(&self, at: Duration, wall: Duration) -> String {
-        let done = units::seconds(at.as_secs_f64());
-        let total = units::seconds(self.total.as_secs_f64());
+    fn format_line(&self, at: Duration, wall: Duration) -> String {
+        let done = units::format_seconds(at.as_secs_f64());
+        let total = units::format_seconds(self.total.as_secs_f64());
         let line = format!("{}: {done} of {total} of virtual time", self.phase);
         let (start, start_wall) = self.phase_start;
         if at <= start || at >= self.total {
@@ -76,7 +76,7 @@ impl<W: io::Write> Progress<W> {
         }
         let left_s =
             (wall - start_wall).as_secs_f64() * (self.total - at).div_duration_f64(at - start);
-        format!("{line}, {} left", units::seconds(left_s.ceil()))
+        format!("{line}, {} left", units::format_seconds(left_s.ceil()))
     }
 
     fn write(&mut self, text: &str) {
@@ -116,9 +116,9 @@ mod tests {
     fn terminal_line_is_rate_limited_and_cleared() {
         let output = output(true);
         assert!(!output.contains('\n'));
-        let lines = output.split(LINE_START).skip(1);
+        let lines = output.split(LINE_START_ESCAPE).skip(1);
         let lines: Vec<&str> = lines
-            .map(|line| line.strip_suffix(LINE_END).unwrap())
+            .map(|line| line.strip_suffix(LINE_END_ESCAPE).unwrap())
             .collect();
         expect![[r#"
             before: 0 ms of 100 s of virtual time

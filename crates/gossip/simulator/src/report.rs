@@ -38,7 +38,7 @@ pub struct Report {
 impl Report {
     /// Returns the report as indented JSON, with a newline at the end. Equal reports give equal
     /// bytes.
-    pub fn json(&self) -> String {
+    pub fn to_json(&self) -> String {
         let mut text = serde_json::to_string_pretty(self)
             .expect("invariant: plain structs with text keys always serialize");
         text.push('\n');
@@ -66,15 +66,15 @@ pub struct Settings {
 impl Settings {
     /// Describes the cluster for people.
     pub(super) fn describe_cluster(&self) -> String {
-        let hosts = units::counted(self.hosts, "host");
-        let services = units::counted(self.services_per_host, "service");
+        let hosts = units::format_count_with_noun(self.hosts, "host");
+        let services = units::format_count_with_noun(self.services_per_host, "service");
         format!("{hosts}, {services} each")
     }
 
     /// Describes the run for people.
     pub(super) fn describe_run(&self) -> String {
         let (scenario, network) = (value_name(&self.scenario), value_name(&self.network));
-        let (time, seed) = (units::seconds(self.virtual_s), self.seed);
+        let (time, seed) = (units::format_seconds(self.virtual_s), self.seed);
         format!("scenario {scenario} for {time}, network {network}, seed {seed}")
     }
 }
@@ -123,8 +123,8 @@ pub struct Spread {
 impl Spread {
     /// Describes how many changes have reached every host.
     pub(super) fn describe_reach(&self) -> String {
-        let everywhere = units::count(self.changes_everywhere as u64);
-        let changes = units::counted(self.changes, "change");
+        let everywhere = units::format_count(self.changes_everywhere as u64);
+        let changes = units::format_count_with_noun(self.changes, "change");
         format!("{everywhere} of {changes} reached all")
     }
 }

@@ -10,12 +10,12 @@ use rand_pcg::Pcg64Mcg;
 use super::{
     options::{NetworkProfile, Options, Scenario},
     report::{Phase, TrafficSample},
-    simulated_cluster::{SEEDS, SimulatedCluster, instance_id},
+    simulated_cluster::{SEED_HOSTS_MAX, SimulatedCluster, instance_id},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
 /// How often to check for the expected event, and to report progress.
-const STEP: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of instances that change in the scenario churn.
 const CHURN_INSTANCES: usize = 100;
 /// Maximum number of instances replaced in a deployment.
@@ -54,14 +54,14 @@ pub(super) fn run(
     let time = options.scenario_duration();
     match options.scenario {
         Scenario::Idle => run.advance(time),
-        Scenario::Change => run.changes(time),
-        Scenario::Churn => run.churn(time),
-        Scenario::Deploy => run.deploy(time),
-        Scenario::Join => run.join()?,
-        Scenario::Rack => run.rack(time)?,
-        Scenario::Restart => run.restart(time)?,
-        Scenario::Partition => run.partition(time),
-        Scenario::Reunion => run.reunion(time),
+        Scenario::Change => run.run_health_changes(time),
+        Scenario::Churn => run.run_churn(time),
+        Scenario::Deploy => run.run_deploy(time),
+        Scenario::Join => run.run_join()?,
+        Scenario::Rack => run.run_rack_failure(time)?,
+        Scenario::Restart => run.run_restart(time)?,
+        Scenario::Partition => run.run_partition(time),
+        Scenario::Reunion => run.run_reunion(time),
     }
     Ok((run.phases, run.traffic))
 }
@@ -84,7 +84,7 @@ struct ScenarioRun<'a> {
 }
 
 impl ScenarioRun<'_> {
-    fn changes(&mut self, time: Duration) {
+    fn run_health_changes(&mut self, time: Duration) {
         self.phase = "changes";
         let end = self.cluster.elapsed() + time;
         while self.cluster.elapsed() < end {
@@ -95,9 +95,9 @@ impl ScenarioRun<'_> {
         self.wait_for_spread();
     }
 
-    fn churn(&mut self, time: Duration) {
+    fn run_churn(&mut self, time: Duration) {
         self.phase = "churn";
-        let (hosts, services) = (self.cluster.hosts(), self.options.services as usize);
+        let (hosts, services) = (self.cluster.host_count(), self.options.services as usize);
         let end = self.cluster.elapsed() + time;
         let mut instance = 0;
         while self.cluster.elapsed() < end {
@@ -109,10 +109,10 @@ impl ScenarioRun<'_> {
         self.wait_for_spread();
     }
 
-    fn deploy(&mut self, time: Duration) {
+    fn run_deploy(&mut self, time: Duration) {
         self.phase = "deployment";
-        let instances = self.cluster.hosts().min(DEPLOYMENT_INSTANCES_MAX);
-        let mut hosts: Vec<HostId> = (0..self.cluster.hosts()).collect();
+        let instances = self.cluster.host_count().min(DEPLOYMENT_INSTANCES_MAX);
+        let mut hosts: Vec<HostId> = (0..self.cluster.host_count()).collect();
         hosts.shuffle(&mut self.rng);
         let pause = time / u32::try_from(instances).unwrap_or(u32::MAX);
         for &host in &hosts[..instances] {
@@ -135,8 +135,8 @@ impl ScenarioRun<'_> {
         self.wait_for_spread();
     }
 
-    fn join(&mut self) -> anyhow::Result<()> {
-        let last = self.cluster.hosts() - 1;
+    fn run_join(&mut self) -> anyhow::Result<()> {
+        let last = self.cluster.host_count() - 1;
         self.phase = "host leaves";
         self.cluster.leave(last);
         let event = "a host that leaves is gone everywhere";
@@ -154,8 +154,8 @@ impl ScenarioRun<'_> {
         Ok(())
     }
 
-    fn rack(&mut self, time: Duration) -> anyhow::Result<()> {
-        let hosts = self.cluster.hosts();
+    fn run_rack_failure(&mut self, time: Duration) -> anyhow::Result<()> {
+        let hosts = self.cluster.host_count();
         let survivors = hosts - (hosts / 20).max(1);
         self.phase = "before";
         self.advance(2 * SECOND);
@@ -176,8 +176,8 @@ impl ScenarioRun<'_> {
         Ok(())
     }
 
-    fn restart(&mut self, time: Duration) -> anyhow::Result<()> {
-        let hosts = self.cluster.hosts();
+    fn run_restart(&mut self, time: Duration) -> anyhow::Result<()> {
+        let hosts = self.cluster.host_count();
         self.phase = "before";
         self.advance(SECOND);
         for host in 0..hosts {
@@ -186,7 +186,7 @@ impl ScenarioRun<'_> {
         self.phase = "restart";
         // Seeds start first, as other hosts need them to join.
         let mut order: Vec<HostId> = (0..hosts).collect();
-        order[SEEDS.min(hosts)..].shuffle(&mut self.rng);
+        order[SEED_HOSTS_MAX.min(hosts)..].shuffle(&mut self.rng);
         let pause = time / u32::try_from(hosts).unwrap_or(u32::MAX);
         for host in order {
             self.cluster.network.restart(host)?;
@@ -197,7 +197,7 @@ impl ScenarioRun<'_> {
         Ok(())
     }
 
-    fn partition(&mut self, time: Duration) {
+    fn run_partition(&mut self, time: Duration) {
         let parts = self.rng.random_range(2..=4);
         self.split_randomly(parts);
         self.phase = "in parts";
@@ -209,14 +209,14 @@ impl ScenarioRun<'_> {
         self.heal_partition();
     }
 
-    fn reunion(&mut self, time: Duration) {
+    fn run_reunion(&mut self, time: Duration) {
         self.phase = "in parts";
         self.advance(time);
         self.heal_partition();
     }
 
     fn heal_partition(&mut self) {
-        self.cluster.network.heal();
+        self.cluster.network.heal_partition();
         self.phase = "together again";
         let apart: Vec<usize> = self.cluster.member_counts().collect();
         let event = "the first to see more than its part";
@@ -230,12 +230,14 @@ impl ScenarioRun<'_> {
 
     /// Assigns each host randomly to one of `parts` parts.
     fn split_randomly(&mut self, parts: u32) {
-        let sides = (0..self.cluster.hosts()).map(|_| self.rng.random_range(0..parts));
-        self.cluster.network.split(sides.collect(), Vec::new());
+        let sides = (0..self.cluster.host_count()).map(|_| self.rng.random_range(0..parts));
+        self.cluster
+            .network
+            .partition_by_sides(sides.collect(), Vec::new());
     }
 
     fn change_random_health(&mut self, watched: bool) {
-        let host = self.rng.random_range(0..self.cluster.hosts());
+        let host = self.rng.random_range(0..self.cluster.host_count());
         let service = self.rng.random_range(0..self.options.services as usize);
         self.cluster.change_health(host, service, watched);
     }
@@ -245,7 +247,7 @@ impl ScenarioRun<'_> {
         self.phase = "the last to hear";
         let end = self.cluster.elapsed() + SPREAD_TIMEOUT;
         while self.cluster.elapsed() < end && !self.cluster.watch.borrow().is_done() {
-            self.advance(STEP);
+            self.advance(POLL_INTERVAL);
         }
     }
 
@@ -263,7 +265,7 @@ impl ScenarioRun<'_> {
         let begin = self.cluster.elapsed();
         let mut outcome_s = None;
         while outcome_s.is_none() && self.cluster.elapsed() < begin + limit {
-            self.advance(STEP);
+            self.advance(POLL_INTERVAL);
             outcome_s = done(self.cluster).then(|| (self.cluster.elapsed() - begin).as_secs_f64());
         }
         self.phases.push(Phase {
@@ -279,9 +281,9 @@ impl ScenarioRun<'_> {
         let end = self.cluster.elapsed() + time;
         while self.cluster.elapsed() < end {
             self.update_partition();
-            let step = STEP.min(end - self.cluster.elapsed());
+            let step = POLL_INTERVAL.min(end - self.cluster.elapsed());
             self.cluster.network.run_for(step);
-            self.sample();
+            self.sample_traffic();
             (self.progress)(self.phase, self.cluster.elapsed());
         }
     }
@@ -296,13 +298,13 @@ impl ScenarioRun<'_> {
         if is_partitioned && !self.is_partitioned {
             self.split_randomly(2);
         } else if !is_partitioned && self.is_partitioned {
-            self.cluster.network.heal();
+            self.cluster.network.heal_partition();
         }
         self.is_partitioned = is_partitioned;
     }
 
     /// Records a traffic sample once a second.
-    fn sample(&mut self) {
+    fn sample_traffic(&mut self) {
         let elapsed = self.cluster.elapsed();
         if elapsed - self.sampled < SECOND {
             return;

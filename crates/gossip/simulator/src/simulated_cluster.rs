@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Author, CatalogState, ExpiryPolicy, Now, Port, Service, Status, Timestamp};
+use catalog::{CatalogState, ExpiryPolicy, Now, Port, RecordAuthor, Service, Status, Timestamp};
 use memberlist::sim::{Faults, HostId, Network, Traffic};
 
 use super::{
@@ -24,13 +24,13 @@ use cluster_state::{
 const CLUSTER_NAME: &str = "simulated";
 
 /// The correct wall clock time at the start: 2026-01-01T00:00:00Z, in seconds since 1970.
-const EPOCH_S: u64 = 1_767_225_600;
+const START_UNIX_SECONDS: u64 = 1_767_225_600;
 
 /// Headroom before the start of the simulation, because some host state dates from earlier.
 const TIME_BEFORE_START: Duration = Duration::from_secs(2 * 3600);
 
 /// Maximum number of seed hosts, which are the first ones.
-pub(super) const SEEDS: usize = 3;
+pub(super) const SEED_HOSTS_MAX: usize = 3;
 
 /// A simulated cluster: hosts with services on a virtual network.
 #[derive(Debug)]
@@ -77,52 +77,54 @@ impl SimulatedCluster {
         // Start in the future, because some host state is dated before the start of the simulation.
         let start = Instant::now() + TIME_BEFORE_START;
         let mut network = Network::with_applications(seed, start);
-        network.set_recording(false);
-        network.set_measuring(true);
+        network.set_event_recording(false);
+        network.set_skip_table_encoding(true);
         let meta = MemberMeta::new(CLUSTER_NAME).encode()?;
         for id in 0..hosts {
-            let mut config = Network::config(name(id), id);
+            let mut config = Network::config(host_name(id), id);
             config.cluster_name = CLUSTER_NAME.to_owned();
             config.meta = meta.clone();
             config.lazy_push = Some(member_meta::is_agent);
             // Compression does not affect which messages arrive, and takes most of the time in
             // large clusters.
             config.compression = false;
-            network.add(config)?;
+            network.add_host(config)?;
         }
         let parts = [0..first, first..hosts].into_iter();
         let parts: Vec<Range<HostId>> = parts.filter(|part| !part.is_empty()).collect();
         if partitioned > 0 {
             let sides = (0..hosts).map(|id| u32::from(id >= first));
-            network.split(sides.collect(), Vec::new());
+            network.partition_by_sides(sides.collect(), Vec::new());
         }
         for part in &parts {
             network.prefill_tables_of(&part.clone().collect::<Vec<_>>());
         }
         network.set_faults(faults);
 
-        let epoch = Timestamp::EPOCH.plus(Duration::from_secs(EPOCH_S));
+        let epoch = Timestamp::EPOCH.plus(Duration::from_secs(START_UNIX_SECONDS));
         let now = Now {
             wall: epoch,
             monotonic: start,
         };
         let mut state = CatalogState::new("", CLUSTER_NAME);
         for id in 0..hosts {
-            state.member_up(&name(id), ExpiryPolicy::Membership, now);
+            state.member_up(&host_name(id), ExpiryPolicy::Membership, now);
             for service in 0..services {
-                let record = instance(id, service, epoch);
-                state.apply(record, Author::Own, now)?;
+                let record = initial_instance(id, service, epoch);
+                state.apply(record, RecordAuthor::Own, now)?;
             }
         }
         let states = parts.iter().map(|part| {
             let mut state = state.clone();
             for id in (0..hosts).filter(|id| !part.contains(id)) {
-                state.member_down(&name(id), now);
+                state.member_down(&host_name(id), now);
             }
             state
         });
         let states: Vec<CatalogState> = states.collect();
-        let seeds: Rc<[SocketAddr]> = (0..SEEDS.min(hosts)).map(|id| network.addr(id)).collect();
+        let seeds: Rc<[SocketAddr]> = (0..SEED_HOSTS_MAX.min(hosts))
+            .map(|id| network.addr(id))
+            .collect();
         let watch = Rc::new(RefCell::new(SpreadWatch::new(u32::try_from(hosts - 1)?)));
         for id in 0..hosts {
             let clock = WallClock {
@@ -137,11 +139,14 @@ impl SimulatedCluster {
                 watch: watch.clone(),
             };
             let state = &states[usize::from(id >= first)];
-            let replica = Replica::resumed(state.seen_from(&name(id)), now);
+            let replica = Replica::from_existing_state(state.clone_for_host(&host_name(id)), now);
             let own = (0..services)
-                .map(|service| instance(id, service, epoch))
+                .map(|service| initial_instance(id, service, epoch))
                 .collect();
-            network.set_application(id, SimulatedHost::established(setting, replica, own, start));
+            network.set_application(
+                id,
+                SimulatedHost::new_established_member(setting, replica, own, start),
+            );
             network.with_node(id, |node, now| node.add_seeds(now, &seeds));
         }
         Ok(Self {
@@ -152,7 +157,7 @@ impl SimulatedCluster {
     }
 
     /// Number of hosts, running or not.
-    pub(super) fn hosts(&self) -> usize {
+    pub(super) fn host_count(&self) -> usize {
         self.network.hosts_len()
     }
 
@@ -162,9 +167,9 @@ impl SimulatedCluster {
     }
 
     /// The running hosts.
-    pub(super) fn running(&self) -> impl Iterator<Item = (HostId, &SimulatedHost)> {
+    pub(super) fn running_hosts(&self) -> impl Iterator<Item = (HostId, &SimulatedHost)> {
         self.network
-            .running()
+            .running_nodes()
             .filter_map(|(id, _)| Some((id, self.network.application(id)?)))
     }
 
@@ -185,12 +190,12 @@ impl SimulatedCluster {
             snapshot.service(&snapshot.hostname, instance).cloned()
         });
         if let Some(record) = record.filter(|_| watched) {
-            let mut awaited = vec![false; self.hosts()];
-            for (other, _) in self.running() {
+            let mut awaited = vec![false; self.host_count()];
+            for (other, _) in self.running_hosts() {
                 awaited[other] = other != id;
             }
             let at = self.elapsed();
-            self.watch.borrow_mut().expect(&record, awaited, at);
+            self.watch.borrow_mut().expect_record(&record, awaited, at);
         }
     }
 
@@ -218,26 +223,26 @@ impl SimulatedCluster {
 
     /// Returns the number of members that each running host lists.
     pub(super) fn member_counts(&self) -> impl Iterator<Item = usize> {
-        self.running()
+        self.running_hosts()
             .map(|(_, host)| host.snapshot().members.size())
     }
 
     /// Returns `true` if all running hosts have joined, and list exactly each other and the same
     /// live records.
     pub(super) fn has_converged(&self) -> bool {
-        let up = self.network.running().count();
+        let up = self.network.running_nodes().count();
         let mut roots = self
-            .running()
+            .running_hosts()
             .map(|(_, host)| host.snapshot().digest.root());
         let first = roots.next();
-        self.running().all(|(_, host)| host.has_joined())
+        self.running_hosts().all(|(_, host)| host.has_joined())
             && self.member_counts().all(|members| members == up)
             && roots.all(|root| Some(root) == first)
     }
 
     /// Traffic sent by all hosts so far.
     pub(super) fn traffic(&self) -> Traffic {
-        let hosts = 0..self.hosts();
+        let hosts = 0..self.host_count();
         hosts
             .map(|id| self.network.traffic(id))
             .fold(Traffic::default(), Traffic::plus)
@@ -249,12 +254,12 @@ impl SimulatedCluster {
             let bytes = self.network.traffic(id).bytes();
             bytes - std::mem::replace(&mut self.sent_bytes[id], bytes)
         };
-        self.network.running().map(sent_since).collect()
+        self.network.running_nodes().map(sent_since).collect()
     }
 }
 
 /// Returns the name of a simulated host.
-pub(super) fn name(id: HostId) -> String {
+pub(super) fn host_name(id: HostId) -> String {
     format!("host-{id:05}")
 }
 
@@ -264,14 +269,14 @@ pub(super) fn instance_id(host: HostId, service: usize) -> String {
 }
 
 /// Returns an initial service of a host.
-pub(super) fn instance(host: HostId, service: usize, created: Timestamp) -> Service {
+pub(super) fn initial_instance(host: HostId, service: usize, created: Timestamp) -> Service {
     let [_, _, high, low] = (host as u32 + 1).to_be_bytes();
     Service {
         id: instance_id(host, service),
         name: format!("service-{service:03}"),
         image: format!("team/service-{service:03}:1.2.3"),
         created,
-        hostname: name(host),
+        hostname: host_name(host),
         ports: Some(vec![Port {
             kind: "tcp".into(),
             port: 32_768 + (service % 16_384) as u16,

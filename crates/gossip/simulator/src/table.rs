@@ -11,34 +11,34 @@ use super::{
 /// Width of a table with five columns.
 const TABLE_CHARS_MAX: usize = 80;
 /// Width of the names in a table with fewer columns.
-const NAME_CHARS: usize = 44;
+const NAME_COLUMN_WIDTH: usize = 44;
 /// Width of a value, without the space before it.
-const VALUE_CHARS: usize = 10;
+const VALUE_COLUMN_WIDTH: usize = 10;
 /// Placeholder for a missing value.
-const NONE: &str = "-";
+const MISSING_VALUE_TEXT: &str = "-";
 
 /// Formats the report, with terminal colours if `colours` is set.
-pub fn text(report: &Report, colours: bool) -> String {
+pub fn render_text(report: &Report, colours: bool) -> String {
     let mut table = Table {
         text: String::new(),
         colours,
     };
-    table.line(Style::Heading, &report.settings.describe_cluster());
-    table.line(Style::Plain, &report.settings.describe_run());
+    table.write_line(Style::Heading, &report.settings.describe_cluster());
+    table.write_line(Style::Plain, &report.settings.describe_run());
     if let Some(spread) = &report.spread {
-        table.spread(spread);
+        table.write_spread(spread);
     }
     if !report.phases.is_empty() {
-        table.heading("Phase", &["took", "limit"]);
+        table.write_heading("Phase", &["took", "limit"]);
     }
     for phase in &report.phases {
-        let took = phase.outcome_s.map(units::seconds);
-        let limit = units::seconds(phase.limit_s);
+        let took = phase.outcome_s.map(units::format_seconds);
+        let limit = units::format_seconds(phase.limit_s);
         let values = [took.as_deref().unwrap_or("timed out"), &limit];
-        table.row(Style::bad_if(took.is_none()), phase.name, &values);
+        table.write_row(Style::bad_if(took.is_none()), phase.name, &values);
     }
-    table.traffic(report);
-    table.totals(&report.totals);
+    table.write_traffic(report);
+    table.write_totals(&report.totals);
     table.text
 }
 
@@ -61,69 +61,82 @@ struct Table {
 }
 
 impl Table {
-    fn spread(&mut self, spread: &Spread) {
-        self.heading("Time from a change", &["p50", "p90", "p99", "p99.9", "max"]);
+    fn write_spread(&mut self, spread: &Spread) {
+        self.write_heading("Time from a change", &["p50", "p90", "p99", "p99.9", "max"]);
         for (name, quantiles) in [
             ("until a host knows", spread.quantiles_ms),
             ("until every host knows", spread.everywhere_ms),
         ] {
             match quantiles.map(|ms| [ms.p50, ms.p90, ms.p99, ms.p99_9, ms.max]) {
-                Some(values) => self.row(Style::Plain, name, &values.map(units::millis)),
-                None => self.row(Style::Plain, name, &[NONE; 5]),
+                Some(values) => {
+                    self.write_row(Style::Plain, name, &values.map(units::format_millis))
+                }
+                None => self.write_row(Style::Plain, name, &[MISSING_VALUE_TEXT; 5]),
             }
         }
-        let missing = units::count(spread.missing);
-        let pairs = units::count(spread.heard + spread.missing);
+        let missing = units::format_count(spread.missing);
+        let pairs = units::format_count(spread.heard + spread.missing);
         let reach = spread.describe_reach();
         let line = format!("  {reach}; {missing} of {pairs} arrivals missing");
-        self.line(Style::bad_if(spread.missing > 0), &line);
+        self.write_line(Style::bad_if(spread.missing > 0), &line);
         if let Some(slowest) = &spread.slowest_change {
             let last_ms = slowest.last_ms.filter(|_| slowest.missing == 0);
-            let time = |ms: Option<f64>| ms.map_or_else(|| "never".into(), units::millis);
+            let time = |ms: Option<f64>| ms.map_or_else(|| "never".into(), units::format_millis);
             let (number, half, all) = (slowest.change, time(slowest.p50_ms), time(last_ms));
             let line = format!("  slowest, number {number}: half of the hosts {half}, all {all}");
-            self.line(Style::Plain, &line);
+            self.write_line(Style::Plain, &line);
         }
     }
 
-    fn traffic(&mut self, report: &Report) {
-        self.heading("Sent by a host", &["mean", "p99", "max"]);
-        let mean = units::rate(report.totals.mean_bytes_per_host_per_s);
-        self.row(
+    fn write_traffic(&mut self, report: &Report) {
+        self.write_heading("Sent by a host", &["mean", "p99", "max"]);
+        let mean = units::format_rate(report.totals.mean_bytes_per_host_per_s);
+        self.write_row(
             Style::Plain,
             "in the whole run",
-            &[mean.as_str(), NONE, NONE],
+            &[mean.as_str(), MISSING_VALUE_TEXT, MISSING_VALUE_TEXT],
         );
         let loads = report
             .traffic
             .iter()
             .map(|sample| sample.bytes_per_host_per_s);
         if let Some(busiest) = loads.clone().max_by(|a, b| a.mean.total_cmp(&b.mean)) {
-            let rates = [busiest.mean, busiest.p99, busiest.max].map(units::rate);
-            self.row(Style::Plain, "when all together sent most", &rates);
-            let peak = units::rate(loads.map(|load| load.max).fold(0.0, f64::max));
-            self.row(Style::Plain, "the busiest host ever", &[NONE, NONE, &peak]);
+            let rates = [busiest.mean, busiest.p99, busiest.max].map(units::format_rate);
+            self.write_row(Style::Plain, "when all together sent most", &rates);
+            let peak = units::format_rate(loads.map(|load| load.max).fold(0.0, f64::max));
+            self.write_row(
+                Style::Plain,
+                "the busiest host ever",
+                &[MISSING_VALUE_TEXT, MISSING_VALUE_TEXT, &peak],
+            );
         }
     }
 
-    fn totals(&mut self, totals: &Totals) {
-        self.heading("In total", &["number", "bytes"]);
+    fn write_totals(&mut self, totals: &Totals) {
+        self.write_heading("In total", &["number", "bytes"]);
         let datagram_bytes = totals.bytes.saturating_sub(totals.bytes_by_stream);
         for (name, number, bytes) in [
             ("datagrams", totals.datagrams, datagram_bytes),
             ("streams", totals.streams, totals.bytes_by_stream),
         ] {
-            let values = [units::count(number), units::bytes(bytes as f64)];
-            self.row(Style::Plain, name, &values);
+            let values = [
+                units::format_count(number),
+                units::format_bytes(bytes as f64),
+            ];
+            self.write_row(Style::Plain, name, &values);
         }
         for (name, number) in [
             ("false deaths", totals.false_deaths),
             ("lost services", totals.lost_services),
             ("zombies", totals.zombies),
         ] {
-            self.row(Style::bad_if(number > 0), name, &[units::count(number)]);
+            self.write_row(
+                Style::bad_if(number > 0),
+                name,
+                &[units::format_count(number)],
+            );
         }
-        let [wall, cpu] = [totals.wall_s, totals.cpu_s].map(units::seconds);
+        let [wall, cpu] = [totals.wall_s, totals.cpu_s].map(units::format_seconds);
         self.text += &format!("\nSimulated in {wall}, {cpu} of processor time");
         if let Some(mib) = totals.peak_memory_mib {
             self.text += &format!(", at most {mib:.0} MiB of memory");
@@ -131,16 +144,16 @@ impl Table {
         self.text.push('\n');
     }
 
-    fn heading(&mut self, name: &str, columns: &[&str]) {
+    fn write_heading(&mut self, name: &str, columns: &[&str]) {
         self.text.push('\n');
-        self.line(Style::Heading, &aligned(name, columns));
+        self.write_line(Style::Heading, &align_columns(name, columns));
     }
 
-    fn row(&mut self, style: Style, name: &str, values: &[impl AsRef<str>]) {
-        self.line(style, &aligned(&format!("  {name}"), values));
+    fn write_row(&mut self, style: Style, name: &str, values: &[impl AsRef<str>]) {
+        self.write_line(style, &align_columns(&format!("  {name}"), values));
     }
 
-    fn line(&mut self, style: Style, line: &str) {
+    fn write_line(&mut self, style: Style, line: &str) {
         self.text += &match style {
             Style::Heading if self.colours => format!("\x1b[1m{line}\x1b[0m\n"),
             Style::Bad if self.colours => format!("\x1b[1;31m{line}\x1b[0m\n"),
@@ -149,11 +162,12 @@ impl Table {
     }
 }
 
-fn aligned(name: &str, values: &[impl AsRef<str>]) -> String {
-    let name_chars = NAME_CHARS.min(TABLE_CHARS_MAX - values.len() * (VALUE_CHARS + 1));
+fn align_columns(name: &str, values: &[impl AsRef<str>]) -> String {
+    let name_chars =
+        NAME_COLUMN_WIDTH.min(TABLE_CHARS_MAX - values.len() * (VALUE_COLUMN_WIDTH + 1));
     let mut line = format!("{name:<name_chars$}");
     for value in values {
-        line += &format!(" {:>VALUE_CHARS$}", value.as_ref());
+        line += &format!(" {:>VALUE_COLUMN_WIDTH$}", value.as_ref());
     }
     line
 }
@@ -195,7 +209,7 @@ mod tests {
 
             Simulated in 33.5 s, 31.3 s of processor time, at most 413 MiB of memory
         "#]]
-        .assert_eq(&text(&sample(), false));
+        .assert_eq(&render_text(&sample(), false));
     }
 
     #[test]
@@ -223,14 +237,14 @@ mod tests {
 
             Simulated in 0 ms, 0 ms of processor time
         "#]]
-        .assert_eq(&text(&report, false));
+        .assert_eq(&render_text(&report, false));
     }
 
     #[test]
     fn colours_do_not_change_the_text() {
-        let plain = text(&sample(), false);
+        let plain = render_text(&sample(), false);
         assert!(!plain.contains('\x1b'));
-        let mut coloured = text(&sample(), true);
+        let mut coloured = render_text(&sample(), true);
         assert!(coloured.contains("\x1b[1;31m  lost services"));
         for sgr in ["\x1b[0m", "\x1b[1m", "\x1b[1;31m"] {
             coloured = coloured.replace(sgr, "");
@@ -248,7 +262,7 @@ mod tests {
         let spread = report.spread.as_mut().unwrap();
         (spread.changes, spread.changes_everywhere) = (4_096, 2_048);
         (spread.heard, spread.missing) = (32_000_000, 32_000_000);
-        for line in text(&report, false).lines() {
+        for line in render_text(&report, false).lines() {
             assert!(line.chars().count() <= 80, "{line}");
         }
     }

@@ -80,7 +80,7 @@ impl FaultRun {
     }
 
     fn running(&mut self) -> Option<HostId> {
-        let up: Vec<HostId> = self.cluster.running().map(|(id, _)| id).collect();
+        let up: Vec<HostId> = self.cluster.running_hosts().map(|(id, _)| id).collect();
         (!up.is_empty()).then(|| *pick(&mut self.rng, &up))
     }
 
@@ -123,10 +123,10 @@ impl FaultRun {
                 self.down.push(host);
             }
             12 => {
-                let hosts = self.cluster.hosts();
+                let hosts = self.cluster.host_count();
                 let sides: Vec<_> = (0..hosts).map(|_| self.rng.random_range(0..2)).collect();
                 self.record("partition", &sides);
-                self.cluster.network.split(sides, Vec::new());
+                self.cluster.network.partition_by_sides(sides, Vec::new());
             }
             13 => {
                 // More than the tombstones that a host keeps.
@@ -151,7 +151,7 @@ impl FaultRun {
 
     /// Ends all faults, waits, and audits the cluster.
     fn end(&mut self) -> (bool, Audit) {
-        self.cluster.network.repair();
+        self.cluster.network.clear_link_faults();
         self.cluster.network.set_faults(Faults::default());
         while !self.down.is_empty() {
             self.restart();
@@ -215,7 +215,7 @@ fn all_hosts_list_running_services_after_any_fault() {
             run.cluster.network.run_for(pause);
             if run.rng.random_bool(0.1) {
                 run.record("heal", ());
-                run.cluster.network.heal();
+                run.cluster.network.heal_partition();
             }
         }
         let (has_converged, audit) = run.end();
@@ -223,7 +223,7 @@ fn all_hosts_list_running_services_after_any_fault() {
             bad.push((seed, has_converged, audit));
             if bad.len() <= FULL_LOGS_MAX {
                 let log = run.log.join("\n");
-                let errors = run.cluster.errors();
+                let errors = run.cluster.describe_errors();
                 logs.push_str(&format!("\nSeed {seed}:\n{log}\n{errors}"));
             }
         }
@@ -281,7 +281,7 @@ fn every_scenario_completes_on_every_network() {
                     "{line}: {spread:?}"
                 );
             }
-            for row in table::text(&report, false).lines() {
+            for row in table::render_text(&report, false).lines() {
                 assert!(row.chars().count() <= 80, "{line}: {row}");
             }
             let totals = &report.totals;
@@ -300,10 +300,10 @@ fn equal_seeds_give_equal_reports() {
     let one = report(&format!("{line} 5"));
     assert_eq!(one, report(&format!("{line} 5")));
     assert_ne!(one.totals, report(&format!("{line} 6")).totals);
-    let read: serde_json::Value = serde_json::from_str(&one.json()).expect("JSON");
+    let read: serde_json::Value = serde_json::from_str(&one.to_json()).expect("JSON");
     assert_eq!(read["settings"]["hosts"], 12);
     assert_eq!(read["settings"]["network"], "lossy");
-    assert!(plot::svg(&one).starts_with("<svg "));
+    assert!(plot::render_svg(&one).starts_with("<svg "));
 }
 
 /// The traffic of an idle host does not depend on its number of services.
@@ -390,13 +390,13 @@ fn dropped_tombstone_does_not_let_an_older_record_return() {
     let mut cluster = calm_cluster(HOSTS);
     let stopped = instance_id(0, 1);
     let status = |cluster: &SimulatedCluster, host: HostId| {
-        let (_, host) = cluster.running().nth(host).expect("all run");
-        let record = host.snapshot().service(&name(0), &stopped);
+        let (_, host) = cluster.running_hosts().nth(host).expect("all run");
+        let record = host.snapshot().service(&host_name(0), &stopped);
         record.map(|record| record.status)
     };
     let mut sides = vec![0; HOSTS];
     sides[HOSTS - 1] = 1;
-    cluster.network.split(sides, Vec::new());
+    cluster.network.partition_by_sides(sides, Vec::new());
     cluster.change_services(0, "", false, |own| own.retain(|own| own.id != stopped));
     cluster.network.run_for(SECOND);
     for round in 0..4 {
@@ -408,7 +408,7 @@ fn dropped_tombstone_does_not_let_an_older_record_return() {
     }
     assert_eq!(status(&cluster, HOSTS - 1), Some(catalog::Status::Alive));
 
-    cluster.network.heal();
+    cluster.network.heal_partition();
     let begin = cluster.elapsed();
     while !cluster.has_converged() || cluster.audit() != Audit::default() {
         cluster.network.run_for(Duration::from_millis(50));
@@ -418,7 +418,7 @@ fn dropped_tombstone_does_not_let_an_older_record_return() {
         assert!(
             cluster.elapsed() - begin < CALM,
             "the tombstone did not reach the last host\n{}",
-            cluster.errors()
+            cluster.describe_errors()
         );
     }
 }

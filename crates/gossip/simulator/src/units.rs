@@ -4,20 +4,20 @@
 //! 1,000 bytes), as is usual for network rates.
 
 /// Formats a count: `1,234,567`.
-pub(super) fn count(number: u64) -> String {
+pub(super) fn format_count(number: u64) -> String {
     match number {
         0..1_000 => number.to_string(),
-        _ => format!("{},{:03}", count(number / 1_000), number % 1_000),
+        _ => format!("{},{:03}", format_count(number / 1_000), number % 1_000),
     }
 }
 
 /// Formats a count with its noun in singular or plural: `1 host`, `2 hosts`.
-pub(super) fn counted(number: usize, noun: &str) -> String {
-    sys::text::pluralize(count(number as u64), noun)
+pub(super) fn format_count_with_noun(number: usize, noun: &str) -> String {
+    sys::text::pluralize(format_count(number as u64), noun)
 }
 
 /// Formats a duration in seconds: `0.3 ms`, `212 ms`, `1.21 s`, `10.5 min`, `2.08 h`.
-pub(super) fn seconds(seconds: f64) -> String {
+pub(super) fn format_seconds(seconds: f64) -> String {
     match seconds {
         ..0.9995 => with_unit(seconds * 1e3, "ms"),
         0.9995..600.0 => with_unit(seconds, "s"),
@@ -27,12 +27,12 @@ pub(super) fn seconds(seconds: f64) -> String {
 }
 
 /// Formats a duration in milliseconds.
-pub(super) fn millis(millis: f64) -> String {
-    seconds(millis / 1e3)
+pub(super) fn format_millis(millis: f64) -> String {
+    format_seconds(millis / 1e3)
 }
 
 /// Formats a size: `812 B`, `1.23 kB`, `45.6 MB`.
-pub(super) fn bytes(mut size: f64) -> String {
+pub(super) fn format_bytes(mut size: f64) -> String {
     for unit in ["B", "kB", "MB", "GB"] {
         if size < 999.5 {
             return with_unit(size, unit);
@@ -43,8 +43,8 @@ pub(super) fn bytes(mut size: f64) -> String {
 }
 
 /// Formats a rate: `1.23 kB/s`.
-pub(super) fn rate(bytes_per_s: f64) -> String {
-    format!("{}/s", bytes(bytes_per_s))
+pub(super) fn format_rate(bytes_per_s: f64) -> String {
+    format!("{}/s", format_bytes(bytes_per_s))
 }
 
 fn with_unit(value: f64, unit: &str) -> String {
@@ -62,10 +62,10 @@ mod tests {
 
     #[test]
     fn counts_are_grouped_by_thousands() {
-        let counts = [0, 999, 1_000, 12_345, 1_234_567].map(count);
+        let counts = [0, 999, 1_000, 12_345, 1_234_567].map(format_count);
         assert_eq!(counts, ["0", "999", "1,000", "12,345", "1,234,567"]);
-        assert_eq!(counted(1, "host"), "1 host");
-        assert_eq!(counted(0, "host"), "0 hosts");
+        assert_eq!(format_count_with_noun(1, "host"), "1 host");
+        assert_eq!(format_count_with_noun(0, "host"), "0 hosts");
     }
 
     #[test]
@@ -82,7 +82,7 @@ mod tests {
             (630.0, "10.5 min"),
             (7500.0, "2.08 h"),
         ] {
-            assert_eq!(seconds(value), expected);
+            assert_eq!(format_seconds(value), expected);
         }
     }
 
@@ -97,7 +97,7 @@ mod tests {
             (999_600.0, "1 MB"),
             (7.0e15, "7000 TB"),
         ] {
-            assert_eq!(bytes(value), expected);
+            assert_eq!(format_bytes(value), expected);
         }
     }
 }

@@ -42,7 +42,7 @@ impl SpreadWatch {
 
     /// Expects this record, just written by its own host, to reach each host whose entry in
     /// `awaited` is `true`. Changes beyond the recorder's limit are not watched.
-    pub(super) fn expect(&mut self, record: &Service, awaited: Vec<bool>, at: Duration) {
+    pub(super) fn expect_record(&mut self, record: &Service, awaited: Vec<bool>, at: Duration) {
         let Some(number) = self.recorder.record_change(at) else {
             return;
         };
@@ -56,7 +56,7 @@ impl SpreadWatch {
     }
 
     /// Records that a host lists this record.
-    pub(super) fn received(&mut self, host: HostId, record: &Service, at: Duration) {
+    pub(super) fn record_arrival(&mut self, host: HostId, record: &Service, at: Duration) {
         if self.pending.is_empty() {
             return;
         }

@@ -10,20 +10,20 @@ use cluster_state::{
 use memberlist::{Handle, JoinError, JoinErrorKind, Member};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
-use sys::task::blocking;
+use sys::task::run_blocking_work;
 
 use crate::{HostTraffic, TrafficQuery, TrafficSummary, report::HostReport};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time between two summaries: overall, and per host. A query takes less than 0.5 ms of CPU
 /// time.
-const REFRESH_MIN: Duration = Duration::from_secs(2);
-const REFRESH_PER_HOST: Duration = Duration::from_millis(40);
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
 /// Maximum average rate of response data, before compression. The summary sent to the web page is
 /// smaller than the responses.
 const BYTES_PER_SECOND_MAX: f64 = 50_000.0;
 /// Bytes on the wire for one query, excluding its response.
-const QUERY_BYTES: usize = 1000;
+const QUERY_WIRE_BYTES: usize = 1000;
 
 /// Members with their responses.
 pub(crate) type PeerResponses = Vec<(Member, Result<Box<RawValue>, JoinError>)>;
@@ -64,10 +64,13 @@ impl ClusterTraffic {
     pub async fn summary(&self, snapshot: &Snapshot, question: TrafficQuery) -> TrafficSummary {
         let host = snapshot.hostname.to_string();
         let departed = snapshot.departed.clone();
-        let (hour, peers) = tokio::join!(self.own.last_hour(), self.ask(&host, &question));
+        let (hour, peers) = tokio::join!(
+            self.own.last_hour(),
+            self.query_all_agents(&host, &question)
+        );
         let (question, peers) = self.follow_up(&host, &hour, question, peers).await;
         let guests = self.own.guests();
-        blocking(move || {
+        run_blocking_work(move || {
             let mut own = hour.report(&question);
             own.guests = guests;
             let refresh = refresh_interval(peers.len(), transferred_bytes(&own, &peers));
@@ -93,7 +96,7 @@ impl ClusterTraffic {
     }
 
     /// Queries all other members, except those that run other software such as Serf.
-    async fn ask(&self, from: &str, question: &TrafficQuery) -> PeerResponses {
+    async fn query_all_agents(&self, from: &str, question: &TrafficQuery) -> PeerResponses {
         let mut members = self
             .gossip
             .as_ref()
@@ -148,16 +151,18 @@ fn decode_response(answer: Result<Box<RawValue>, JoinError>) -> Result<HostRepor
 /// Returns the bytes that one summary costs the network.
 fn transferred_bytes(own: &HostReport, peers: &PeerResponses) -> usize {
     let answers = peers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-    let of_peers: usize = answers.map(|answer| answer.get().len() + QUERY_BYTES).sum();
+    let of_peers: usize = answers
+        .map(|answer| answer.get().len() + QUERY_WIRE_BYTES)
+        .sum();
     // This host's report is part of the summary, which is sent to the web page at the same rate.
     of_peers + sys::json::encode(own).len()
 }
 
 /// Returns a refresh interval that keeps summaries cheap, however large the cluster is.
 fn refresh_interval(peers: usize, bytes: usize) -> Duration {
-    let for_processor = REFRESH_PER_HOST.mul_f64(peers as f64);
+    let for_processor = REFRESH_INTERVAL_PER_HOST.mul_f64(peers as f64);
     let for_network = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MAX);
-    REFRESH_MIN.max(for_processor).max(for_network)
+    REFRESH_INTERVAL_MIN.max(for_processor).max(for_network)
 }
 
 #[cfg(test)]
@@ -214,8 +219,8 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_survive, gossip};
-        assert_messages_survive::<PeerTrafficQuery>(gossip("traffic-question"));
-        assert_messages_survive::<HostReport>(gossip("traffic-answer"));
+        use sys::release_fixtures::{assert_messages_survive, gossip_messages};
+        assert_messages_survive::<PeerTrafficQuery>(gossip_messages("traffic-question"));
+        assert_messages_survive::<HostReport>(gossip_messages("traffic-answer"));
     }
 }

@@ -27,7 +27,7 @@ impl ClusterTraffic {
             return (question, peers);
         }
         let hour = hour.clone();
-        let planning = sys::task::blocking(move || {
+        let planning = sys::task::run_blocking_work(move || {
             let (question, members) = plan_follow_up(&hour, question, &peers);
             (question, members, peers)
         });

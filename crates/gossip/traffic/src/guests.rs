@@ -109,12 +109,12 @@ impl GuestTraffic {
         let (mut all, mut open) = (lock(&self.reports), TrafficTable::default());
         for calls in report {
             if calls.total > 0 {
-                let row = all.calls.row(&calls.service, calls.unit);
+                let row = all.calls.row_or_insert(&calls.service, calls.unit);
                 row.add(&caller(calls.total, 0));
                 row.unobserved += u64::from(calls.total);
             }
             if calls.open > 0 {
-                open.row(&calls.service, calls.unit)
+                open.row_or_insert(&calls.service, calls.unit)
                     .add(&caller(0, calls.open));
             }
         }

@@ -10,13 +10,13 @@ use crate::{
 };
 
 /// Maximum memory of the slices. Beyond it, the oldest ones are dropped early.
-const HOUR_BYTES_MAX: usize = 16 << 20;
-/// The share of [`HOUR_BYTES_MAX`] for per-instance stats. Beyond it, the oldest slices drop those
-/// stats, so that they can keep their callers.
-const INSTANCE_BYTES_MAX: usize = HOUR_BYTES_MAX / 2;
-const LIFESPAN: Duration = Duration::from_secs(3600);
+const HISTORY_BYTES_MAX: usize = 16 << 20;
+/// The share of [`HISTORY_BYTES_MAX`] for per-instance stats. Beyond it, the oldest slices drop
+/// those stats, so that they can keep their callers.
+const INSTANCE_STATS_BYTES_MAX: usize = HISTORY_BYTES_MAX / 2;
+const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
 /// Pairs of minimum age and slice length. This gives about 70 slices in all.
-const RESOLUTIONS: [(Duration, Duration); 3] = [
+const SLICE_LENGTHS_BY_AGE: [(Duration, Duration); 3] = [
     (Duration::from_secs(600), Duration::from_secs(300)),
     (Duration::from_secs(60), CURVE_STEP),
     (Duration::ZERO, Duration::from_secs(2)),
@@ -26,7 +26,7 @@ const RESOLUTIONS: [(Duration, Duration); 3] = [
 #[derive(Debug, Clone)]
 pub(crate) struct TrafficHistory {
     /// Contiguous time slices, oldest first.
-    slices: VecDeque<Slice>,
+    slices: VecDeque<TimeSlice>,
     /// Time of the last sample.
     pub(crate) end: Instant,
     /// Gauges from the last sample: open connections, overdue requests and closed ports.
@@ -36,7 +36,7 @@ pub(crate) struct TrafficHistory {
 }
 
 #[derive(Debug, Clone)]
-struct Slice {
+struct TimeSlice {
     length: Duration,
     calls: Arc<TrafficTable>,
     bytes: usize,
@@ -53,7 +53,7 @@ pub(crate) struct Sample {
     pub(crate) trouble: Option<String>,
 }
 
-impl Slice {
+impl TimeSlice {
     fn new(length: Duration, calls: &TrafficTable) -> Self {
         // A clone has no spare capacity.
         let calls = Arc::new(calls.clone());
@@ -86,7 +86,7 @@ impl TrafficHistory {
     pub(crate) fn record(&mut self, at: Instant, sample: Sample) {
         let length = at - std::mem::replace(&mut self.end, at);
         (self.open, self.trouble) = (sample.open.into(), sample.trouble);
-        let mut kept = VecDeque::from([Slice::new(length, &sample.calls)]);
+        let mut kept = VecDeque::from([TimeSlice::new(length, &sample.calls)]);
         // Age of the end of the oldest kept slice.
         let mut age = Duration::ZERO;
         while let Some(older) = self.slices.pop_back() {
@@ -94,10 +94,10 @@ impl TrafficHistory {
             let is_due = |(from, length): &(Duration, Duration)| {
                 age >= *from && older.length + newer.length <= *length * 5 / 4
             };
-            if RESOLUTIONS.iter().any(is_due) {
+            if SLICE_LENGTHS_BY_AGE.iter().any(is_due) {
                 let mut calls = Arc::unwrap_or_clone(older.calls);
                 calls.add(newer.calls.rows());
-                *newer = Slice::new(older.length + newer.length, &calls);
+                *newer = TimeSlice::new(older.length + newer.length, &calls);
                 if older.instance_bytes.is_none() {
                     newer.drop_instances();
                 }
@@ -110,14 +110,14 @@ impl TrafficHistory {
         let mut instance_bytes = 0;
         for slice in self.slices.iter_mut().rev() {
             instance_bytes += slice.instance_bytes.unwrap_or(0);
-            if instance_bytes > INSTANCE_BYTES_MAX {
+            if instance_bytes > INSTANCE_STATS_BYTES_MAX {
                 slice.drop_instances();
             }
         }
         let mut bytes = 0;
-        let fits = |(age, slice): &(Duration, &Slice)| {
+        let fits = |(age, slice): &(Duration, &TimeSlice)| {
             bytes += slice.bytes;
-            *age < LIFESPAN && bytes <= HOUR_BYTES_MAX
+            *age < RETENTION_PERIOD && bytes <= HISTORY_BYTES_MAX
         };
         let count = self.newest_first().take_while(fits).count();
         self.slices.drain(..self.slices.len() - count);
@@ -141,9 +141,9 @@ impl TrafficHistory {
                     without_instances += slice.length;
                 }
             }
-            for (step, weight) in steps(age, slice.length) {
+            for (step, weight) in overlapped_curve_steps(age, slice.length) {
                 for row in rows() {
-                    let curve = &mut table.row(&row.name, row.unit).curve;
+                    let curve = &mut table.row_or_insert(&row.name, row.unit).curve;
                     curve.resize(CURVE_STEPS, 0.0);
                     curve[step] += row.sum(|caller| caller.total) as f32 * weight;
                 }
@@ -169,7 +169,7 @@ impl TrafficHistory {
     }
 
     /// Returns the slices with the ages of their ends.
-    fn newest_first(&self) -> impl Iterator<Item = (Duration, &Slice)> {
+    fn newest_first(&self) -> impl Iterator<Item = (Duration, &TimeSlice)> {
         self.slices.iter().rev().scan(Duration::ZERO, |age, slice| {
             Some((std::mem::replace(age, *age + slice.length), slice))
         })
@@ -178,7 +178,7 @@ impl TrafficHistory {
 
 /// Returns the steps of the rate curve that a time slice overlaps. Each comes with the calls per
 /// second that one call in the slice adds to that step.
-fn steps(age: Duration, length: Duration) -> impl Iterator<Item = (usize, f32)> {
+fn overlapped_curve_steps(age: Duration, length: Duration) -> impl Iterator<Item = (usize, f32)> {
     let ages = (0..).map(|number| CURVE_STEP * number);
     let steps = (0..CURVE_STEPS).rev().zip(ages);
     steps.filter_map(move |(step, end)| {
@@ -207,11 +207,14 @@ mod tests {
     ) {
         let mut sample = Sample::default();
         for service in services {
-            sample.calls.row(service, Unit::Requests).add(&CallerRow {
-                name: caller.to_owned(),
-                total,
-                ..CallerRow::default()
-            });
+            sample
+                .calls
+                .row_or_insert(service, Unit::Requests)
+                .add(&CallerRow {
+                    name: caller.to_owned(),
+                    total,
+                    ..CallerRow::default()
+                });
         }
         hour.record(hour.end + Duration::from_secs_f64(seconds), sample);
     }
@@ -260,7 +263,7 @@ mod tests {
         let mut hour = TrafficHistory::new(Instant::now());
         for _ in 0..60 {
             let mut sample = Sample::default();
-            let row = sample.calls.row("web", Unit::Requests);
+            let row = sample.calls.row_or_insert("web", Unit::Requests);
             row.instances.extend((0..500).map(|number| InstanceRow {
                 id: format!("{number:01000}"),
                 total: 1,
@@ -282,7 +285,7 @@ mod tests {
         for job in 0..120 {
             record(&mut hour, 10.0, &services, &format!("{job:01000}"), 1);
             let bytes: usize = hour.slices.iter().map(|slice| slice.bytes).sum();
-            assert!(bytes <= HOUR_BYTES_MAX);
+            assert!(bytes <= HISTORY_BYTES_MAX);
         }
         let report = report(&hour, 3600);
         assert!((100.0..600.0).contains(&report.seconds));

@@ -34,7 +34,7 @@ pub use self::{
     collect::ClusterTraffic,
     guests::{GuestCalls, GuestTraffic},
     recorder::{HostTraffic, Recorder},
-    report::{TrafficQuery, WINDOWS},
+    report::{SUMMARY_WINDOWS, TrafficQuery},
     summary::{
         CallerTraffic, InstanceTraffic, ServiceTraffic, TrafficHost, TrafficSummary, VersionTraffic,
     },

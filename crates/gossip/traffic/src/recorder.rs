@@ -10,7 +10,10 @@ use std::{
 use catalog::Snapshot;
 use discovery::{CallerIndex, CallerKey, Sources};
 use proxy::{
-    calls::{Calls, Histogram, InstanceCalls, ReadingContext, Source, UndetectableErrors, Unit},
+    calls::{
+        CallSource, CounterReadContext, Histogram, InstanceCallCounts, SourceCallCounts,
+        UndetectableErrors, Unit,
+    },
     plane::Reports,
 };
 use routes::{Routes, View};
@@ -29,9 +32,9 @@ use crate::{
 
 /// Bounds on the interval between two unrequested samples. Within them, the interval is chosen so
 /// that sampling takes 1 % of the time.
-const INTERVAL_MIN: Duration = Duration::from_secs(10);
-const INTERVAL_MAX: Duration = Duration::from_secs(60);
-const INTERVAL_FACTOR: u32 = 100;
+const SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const SAMPLE_INTERVAL_FACTOR: u32 = 100;
 /// Minimum time between two samples taken for queries. Such sampling takes at most a fifth of the
 /// time.
 const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -80,14 +83,14 @@ impl Default for HostTraffic {
 impl HostTraffic {
     /// Returns each service's counts up to the last sample, and requests a new sample.
     pub fn totals(&self, routes: &Routes) -> BTreeMap<String, ServiceTotals> {
-        self.refresh();
+        self.request_sample();
         let mut totals = lock(&self.totals).clone();
-        totals.add_idle(routes);
+        totals.add_idle_services(routes);
         totals.0
     }
 
     /// Requests a new sample.
-    pub fn refresh(&self) {
+    pub fn request_sample(&self) {
         self.wanted.notify_one();
     }
 
@@ -113,14 +116,14 @@ impl HostTraffic {
     }
 
     /// Samples the data planes now, so that a hung one is noticed.
-    pub async fn probe(&self) {
+    pub async fn probe_data_planes(&self) {
         self.wait_for_sample(PROBE_TIMEOUT).await;
     }
 
     async fn wait_for_sample(&self, within: Duration) {
         let requested = Instant::now();
         let mut hour_rx = self.hour_tx.subscribe();
-        self.refresh();
+        self.request_sample();
         // A sample that began before the request would miss the latest calls.
         let reading = hour_rx.wait_for(|hour| hour.end >= requested);
         let _ = timeout(within, reading).await;
@@ -135,7 +138,7 @@ impl Recorder {
             let began = Instant::now();
             let view = self.views_rx.borrow().clone();
             let has_host_network = self.sources_rx.borrow().containers.has_host_network();
-            let reading = ReadingContext {
+            let reading = CounterReadContext {
                 routes: &view.routes,
                 has_host_network,
             };
@@ -145,7 +148,7 @@ impl Recorder {
             // The view may have changed while sampling.
             let newest = self.views_rx.borrow().clone();
             lock(&traffic.totals).record(&calls, &newest.routes);
-            let containers = self.wait_for_names(&calls, &unnamed).await;
+            let containers = self.wait_for_caller_names(&calls, &unnamed).await;
             unnamed = unnamed_sources(&calls, &containers);
             let mut sample = Sample {
                 trouble,
@@ -171,9 +174,9 @@ impl Recorder {
     /// Gives discovery time to report the containers of new callers, and returns the containers.
     /// `unnamed` are the sources that had no name in the last sample: they are not new containers,
     /// so they do not delay further samples.
-    async fn wait_for_names(
+    async fn wait_for_caller_names(
         &mut self,
-        calls: &[Calls],
+        calls: &[SourceCallCounts],
         unnamed: &BTreeSet<CallerKey>,
     ) -> Arc<CallerIndex> {
         let named = self
@@ -192,7 +195,8 @@ impl Recorder {
         took: Duration,
         has_host_network: bool,
     ) {
-        let interval = (took * INTERVAL_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
+        let interval =
+            (took * SAMPLE_INTERVAL_FACTOR).clamp(SAMPLE_INTERVAL_MIN, SAMPLE_INTERVAL_MAX);
         let question = async {
             // A query that arrives during this sleep is not lost: `Notify` keeps one permit.
             sleep_until(began + QUERY_INTERVAL_MIN.max(took * QUERY_INTERVAL_FACTOR)).await;
@@ -214,21 +218,21 @@ impl Recorder {
     }
 }
 
-fn name_of(source: Source, containers: &CallerIndex) -> Option<&str> {
+fn caller_name(source: CallSource, containers: &CallerIndex) -> Option<&str> {
     match source {
-        Source::Address { ip, connected } => containers.name_at(ip, connected),
-        Source::ControlGroup(id) => containers.name_by_cgroup(id),
-        Source::Unknown | Source::Host => None,
+        CallSource::Address { ip, connected } => containers.service_name_at(ip, connected),
+        CallSource::ControlGroup(id) => containers.name_by_cgroup(id),
+        CallSource::Unknown | CallSource::Host => None,
     }
 }
 
-fn unnamed_sources(calls: &[Calls], containers: &CallerIndex) -> BTreeSet<CallerKey> {
+fn unnamed_sources(calls: &[SourceCallCounts], containers: &CallerIndex) -> BTreeSet<CallerKey> {
     let sources = calls.iter().map(|calls| calls.source);
-    let unnamed = sources.filter(|source| name_of(*source, containers).is_none());
+    let unnamed = sources.filter(|source| caller_name(*source, containers).is_none());
     let origins = unnamed.filter_map(|source| match source {
-        Source::Address { ip, .. } => Some(CallerKey::Address(ip)),
-        Source::ControlGroup(id) => Some(CallerKey::ControlGroup(id)),
-        Source::Unknown | Source::Host => None,
+        CallSource::Address { ip, .. } => Some(CallerKey::Address(ip)),
+        CallSource::ControlGroup(id) => Some(CallerKey::ControlGroup(id)),
+        CallSource::Unknown | CallSource::Host => None,
     });
     origins.collect()
 }
@@ -243,51 +247,51 @@ fn idle_caller(kind: CallerKind, name: &str) -> CallerRow {
 
 /// Groups calls by service and caller: those since the last sample go into `calls`, the current
 /// state into `open`.
-fn build_sample(calls: &[Calls], containers: &CallerIndex, host: &str) -> Sample {
+fn build_sample(calls: &[SourceCallCounts], containers: &CallerIndex, host: &str) -> Sample {
     let mut sample = Sample::default();
     for calls in calls {
-        let (kind, name) = match name_of(calls.source, containers) {
+        let (kind, name) = match caller_name(calls.source, containers) {
             Some(service) => (CallerKind::Service, service),
-            None if calls.source == Source::Unknown => (CallerKind::Unknown, host),
+            None if calls.source == CallSource::Unknown => (CallerKind::Unknown, host),
             None => (CallerKind::Host, host),
         };
         if calls.open > 0 {
-            let row = sample.open.row(&calls.service, calls.unit);
+            let row = sample.open.row_or_insert(&calls.service, calls.unit);
             row.add(&CallerRow {
                 open: calls.open,
                 ..idle_caller(kind, name)
             });
         }
         if calls.waiting.count() > 0 {
-            let row = sample.open.row(&calls.service, calls.unit);
+            let row = sample.open.row_or_insert(&calls.service, calls.unit);
             row.waiting += calls.waiting.count();
             row.latency.add(&calls.waiting);
         }
         if calls.total > 0 || calls.errors > 0 {
-            let row = sample.calls.row(&calls.service, calls.unit);
+            let row = sample.calls.row_or_insert(&calls.service, calls.unit);
             row.add(&CallerRow {
                 total: calls.total,
                 errors: calls.errors,
                 ..idle_caller(kind, name)
             });
             row.unseen.add(calls.unseen);
-            if calls.unseen == UndetectableErrors::KERNEL {
+            if calls.unseen == UndetectableErrors::ALL_KERNEL_PLANE_ERRORS {
                 row.unobserved += calls.total;
             }
         } else if calls.unseen != UndetectableErrors::NONE {
             // An open connection or a closed port may have errors that nothing counts.
-            let row = sample.open.row(&calls.service, calls.unit);
+            let row = sample.open.row_or_insert(&calls.service, calls.unit);
             row.unseen.add(calls.unseen);
         }
         if calls.latency.count() > 0 {
-            let row = sample.calls.row(&calls.service, calls.unit);
+            let row = sample.calls.row_or_insert(&calls.service, calls.unit);
             row.latency.add(&calls.latency);
         }
     }
     sample
 }
 
-fn add_instance(sample: &mut Sample, calls: InstanceCalls, catalog: &Snapshot) {
+fn add_instance(sample: &mut Sample, calls: InstanceCallCounts, catalog: &Snapshot) {
     let name = calls.name;
     let unit = Unit::default();
     // The record of a removed instance is kept for hours, so its version is still known.
@@ -302,7 +306,10 @@ fn add_instance(sample: &mut Sample, calls: InstanceCalls, catalog: &Snapshot) {
         ..InstanceRow::default()
     };
     if row.latency != Histogram::default() {
-        sample.open.row(&name.service, unit).add_instance(&row);
+        sample
+            .open
+            .row_or_insert(&name.service, unit)
+            .add_instance(&row);
     }
     if calls.total > 0 || calls.errors > 0 || calls.latency != Histogram::default() {
         row.waiting = 0;
@@ -310,7 +317,10 @@ fn add_instance(sample: &mut Sample, calls: InstanceCalls, catalog: &Snapshot) {
         row.errors = calls.errors;
         row.latency = calls.latency;
         row.unobserved = if calls.is_unobserved { calls.total } else { 0 };
-        sample.calls.row(&name.service, unit).add_instance(&row);
+        sample
+            .calls
+            .row_or_insert(&name.service, unit)
+            .add_instance(&row);
     }
 }
 
@@ -335,18 +345,18 @@ mod tests {
     impl Counters for Plane {
         fn take_calls<'a>(
             &'a self,
-            _: ReadingContext<'a>,
+            _: CounterReadContext<'a>,
         ) -> BoxFuture<'a, Result<CallSample, String>> {
             Box::pin(async {
                 sleep(self.takes).await;
                 self.readings.fetch_add(1, Relaxed);
                 let connected = std::time::SystemTime::UNIX_EPOCH;
                 let ip = [10, 0, 0, 9].into();
-                let calls = vec![Calls {
-                    source: Source::Address { ip, connected },
+                let calls = vec![SourceCallCounts {
+                    source: CallSource::Address { ip, connected },
                     total: 1,
                     open: 1,
-                    ..Calls::default()
+                    ..SourceCallCounts::default()
                 }];
                 Ok(CallSample {
                     calls,
@@ -369,7 +379,7 @@ mod tests {
             takes,
             readings: readings.clone(),
         };
-        recorder.planes.register("plane", Some(Arc::new(plane)));
+        recorder.planes.set_counters("plane", Some(Arc::new(plane)));
         let run = recorder.run(traffic.clone());
         tokio::spawn(async move { (run.await, sources_tx) });
         (traffic, readings)

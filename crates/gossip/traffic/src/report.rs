@@ -8,7 +8,7 @@ use crate::table::ServiceRow;
 
 /// The time windows that a summary can cover, as name and seconds. There are only a few, so that
 /// all readers can share summaries.
-pub const WINDOWS: [(&str, u64); 4] = [("10s", 10), ("1m", 60), ("10m", 600), ("1h", 3600)];
+pub const SUMMARY_WINDOWS: [(&str, u64); 4] = [("10s", 10), ("1m", 60), ("10m", 600), ("1h", 3600)];
 /// Length and number of the steps in a rate curve.
 pub(crate) const CURVE_STEP: Duration = Duration::from_secs(20);
 pub(crate) const CURVE_STEPS: usize = 30;

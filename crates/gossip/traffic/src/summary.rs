@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// Minimum share and number of errors at which a service, version or instance counts as failing.
-const FAILING_SHARE: f64 = 0.05;
-const FAILING_ERRORS: u64 = 3;
+const FAILING_ERROR_SHARE_MIN: f64 = 0.05;
+const FAILING_ERROR_COUNT_MIN: u64 = 3;
 
 /// Calls to the services, summed over all hosts. A call is a request, a connection in `tcp` mode,
 /// or a UDP session.
@@ -283,7 +283,7 @@ impl ServiceTraffic {
             errors,
             error_share,
             failing: is_failing(errors, error_share),
-            unseen_errors: row.unseen.phrases(),
+            unseen_errors: row.unseen.descriptions(),
             waiting: row.waiting,
             open: row.sum(|caller| caller.open),
             p50_ms: quantile_ms(&row.latency, 0.5),
@@ -350,7 +350,7 @@ fn error_share(errors: u64, total: u64, unobserved: u64) -> Option<f64> {
 }
 
 fn is_failing(errors: u64, share: Option<f64>) -> bool {
-    errors >= FAILING_ERRORS && share.is_some_and(|share| share >= FAILING_SHARE)
+    errors >= FAILING_ERROR_COUNT_MIN && share.is_some_and(|share| share >= FAILING_ERROR_SHARE_MIN)
 }
 
 fn quantile_ms(latency: &Histogram, share: f64) -> Option<f64> {

@@ -24,7 +24,7 @@ pub(crate) struct ServiceRow {
     /// Call rates over the last ten minutes; only set in responses.
     pub(crate) curve: Vec<f32>,
     /// Errors that the data planes cannot see. Older agents do not send the key.
-    #[serde(default = "unseen_by_older_agent")]
+    #[serde(default = "default_undetectable_errors")]
     pub(crate) unseen: UndetectableErrors,
     /// Calls for which the data planes cannot see errors at all.
     #[serde(skip_serializing_if = "is_zero")]
@@ -52,8 +52,8 @@ pub(crate) struct InstanceRow {
     pub(crate) latency: Histogram,
 }
 
-fn unseen_by_older_agent() -> UndetectableErrors {
-    UndetectableErrors::OLDER_AGENT
+fn default_undetectable_errors() -> UndetectableErrors {
+    UndetectableErrors::UNCOUNTED_BY_OLDER_AGENT
 }
 
 fn is_zero(count: &u64) -> bool {
@@ -111,9 +111,9 @@ impl TrafficTable {
     }
 
     /// Returns the row of a service, an empty one if it is new.
-    pub(crate) fn row(&mut self, name: &str, unit: Unit) -> &mut ServiceRow {
+    pub(crate) fn row_or_insert(&mut self, name: &str, unit: Unit) -> &mut ServiceRow {
         let position = self.0.binary_search_by(|row| row.name.as_str().cmp(name));
-        let row = found_or_inserted(&mut self.0, position, || ServiceRow {
+        let row = find_or_insert(&mut self.0, position, || ServiceRow {
             name: name.to_owned(),
             ..ServiceRow::default()
         });
@@ -123,7 +123,7 @@ impl TrafficTable {
 
     pub(crate) fn add<'a>(&mut self, rows: impl IntoIterator<Item = &'a ServiceRow>) {
         for other in rows {
-            let row = self.row(&other.name, other.unit);
+            let row = self.row_or_insert(&other.name, other.unit);
             row.latency.add(&other.latency);
             row.unseen.add(other.unseen);
             row.unobserved = row.unobserved.saturating_add(other.unobserved);
@@ -184,7 +184,7 @@ impl ServiceRow {
         let position = self
             .callers
             .binary_search_by(|row| (row.kind, &row.name).cmp(&(other.kind, &other.name)));
-        let row = found_or_inserted(&mut self.callers, position, || CallerRow {
+        let row = find_or_insert(&mut self.callers, position, || CallerRow {
             kind: other.kind,
             name: other.name.clone(),
             ..CallerRow::default()
@@ -199,7 +199,7 @@ impl ServiceRow {
         let position = self
             .instances
             .binary_search_by(|row| row.key().cmp(&other.key()));
-        let row = found_or_inserted(&mut self.instances, position, || InstanceRow {
+        let row = find_or_insert(&mut self.instances, position, || InstanceRow {
             host: other.host.clone(),
             id: other.id.clone(),
             version: other.version.clone(),
@@ -235,7 +235,7 @@ impl InstanceRow {
     }
 }
 
-fn found_or_inserted<T>(
+fn find_or_insert<T>(
     rows: &mut Vec<T>,
     position: Result<usize, usize>,
     new: impl FnOnce() -> T,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use proxy::calls::Calls;
+use proxy::calls::SourceCallCounts;
 use routes::Routes;
 
 /// Maximum number of services for which totals are kept.
@@ -23,7 +23,7 @@ pub(crate) struct Totals(pub(crate) BTreeMap<String, ServiceTotals>);
 
 impl Totals {
     /// Adds a sample, and forgets the services that have neither an entry in it nor a route.
-    pub(crate) fn record(&mut self, reading: &[Calls], routes: &Routes) {
+    pub(crate) fn record(&mut self, reading: &[SourceCallCounts], routes: &Routes) {
         let mut current: HashSet<_> = routed_services(routes).collect();
         current.extend(reading.iter().map(|calls| calls.service.as_str()));
         self.0.retain(|name, _| current.contains(name.as_str()));
@@ -37,7 +37,7 @@ impl Totals {
 
     /// Adds zero counts for services without calls. A metric series that started with its first
     /// error would not show it as an increase.
-    pub(crate) fn add_idle(&mut self, routes: &Routes) {
+    pub(crate) fn add_idle_services(&mut self, routes: &Routes) {
         for name in routed_services(routes) {
             self.entry(name);
         }
@@ -67,11 +67,11 @@ mod tests {
     fn service_has_a_total_from_its_route_until_it_is_forgotten() {
         let (mut totals, mut routes) = (Totals::default(), Routes::default());
         let service = "web".to_owned();
-        let failed = [Calls {
+        let failed = [SourceCallCounts {
             service: service.clone(),
             total: 2,
             errors: 1,
-            ..Calls::default()
+            ..SourceCallCounts::default()
         }];
         routes.by_port.insert(
             80,
@@ -81,7 +81,7 @@ mod tests {
             }
             .into(),
         );
-        totals.add_idle(&routes);
+        totals.add_idle_services(&routes);
         assert_eq!(totals.0["web"], ServiceTotals::default());
         totals.record(&failed, &routes);
         totals.record(&[], &routes);

@@ -30,7 +30,10 @@ impl AgentStatus {
     /// Returns a warning that the catalog may be stale, if the agent receives no updates from the
     /// cluster.
     pub fn staleness_warning(&self) -> Option<Problem> {
-        let is_stale = self.awaited.iter().any(|part| part == View::CHANGES);
+        let is_stale = self
+            .awaited
+            .iter()
+            .any(|part| part == View::PENDING_CATALOG_SYNC);
         is_stale.then(|| {
             Problem::warning("cluster", "this view of the cluster may be out of date")
                 .because("no cluster member responds")

@@ -100,7 +100,7 @@ impl From<&Service> for Instance {
         let declared = service
             .port_list()
             .len()
-            .saturating_sub(service.traits.observed_ports());
+            .saturating_sub(service.traits.observed_port_count());
         let ports = service
             .port_list()
             .iter()
@@ -127,7 +127,7 @@ impl From<&Service> for Instance {
             down: false,
             created: service.created.to_string(),
             updated: service.updated.to_string(),
-            mode: mode_of(service),
+            mode: proxy_mode_of(service),
             weight: service.weight(),
             ports: ports.collect(),
             sticky: service.traits.sticky().map(|sticky| sticky.to_string()),
@@ -147,7 +147,7 @@ impl From<&Service> for Instance {
 }
 
 /// Returns the mode in which the instance is routed; an unknown mode is returned unchanged.
-pub fn mode_of(service: &Service) -> Mode {
+pub fn proxy_mode_of(service: &Service) -> Mode {
     service
         .mode()
         .map_or_else(|| service.proxy_mode.as_str().into(), Mode::from)
@@ -205,7 +205,7 @@ impl Instance {
     }
 
     /// Returns the ports that claim a service port.
-    pub fn claims(&self) -> impl Iterator<Item = &Port> {
+    pub fn ports_with_service_port(&self) -> impl Iterator<Item = &Port> {
         self.ports.iter().filter(|port| port.service_port != 0)
     }
 
@@ -226,7 +226,9 @@ impl Instance {
 
     /// Returns the claimed service ports.
     pub fn service_ports(&self) -> BTreeSet<u16> {
-        self.claims().map(|port| port.service_port).collect()
+        self.ports_with_service_port()
+            .map(|port| port.service_port)
+            .collect()
     }
 }
 

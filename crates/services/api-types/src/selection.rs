@@ -3,7 +3,7 @@
 use crate::Instance;
 
 /// Minimum length of an ID prefix.
-pub const PREFIX_CHARS_MIN: usize = 4;
+pub const ID_PREFIX_CHARS_MIN: usize = 4;
 /// Length of a container ID in a catalog record, and as `docker run` prints it.
 pub const SHORT_ID_CHARS: usize = 12;
 pub const FULL_ID_CHARS: usize = 64;
@@ -21,12 +21,12 @@ pub fn short_id(word: &str) -> &str {
 /// Returns whether `word` is a prefix of the instance ID `id`, or a longer form of the same
 /// container ID.
 pub fn matches_id_prefix(word: &str, id: &str) -> bool {
-    (word.chars().count() >= PREFIX_CHARS_MIN && id.starts_with(word)) || id == short_id(word)
+    (word.chars().count() >= ID_PREFIX_CHARS_MIN && id.starts_with(word)) || id == short_id(word)
 }
 
 /// Returns the instances with exactly this ID or, if there are none, those that match by
 /// [`matches_id_prefix`].
-pub fn by_id<'a>(id: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
+pub fn select_by_id<'a>(id: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
     let matching = instances
         .iter()
         .filter(|other| matches_id_prefix(id, &other.id));
@@ -36,7 +36,7 @@ pub fn by_id<'a>(id: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
 
 /// Returns the instances of the service with this name. Instances that are gone are returned only
 /// if there are no others.
-pub fn by_name<'a>(name: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
+pub fn select_by_name<'a>(name: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
     let named = instances.iter().filter(|instance| instance.name == name);
     let (gone, existing): (Vec<_>, _) = named.partition(|instance| instance.is_gone());
     if existing.is_empty() { gone } else { existing }
@@ -62,11 +62,11 @@ mod tests {
     #[test]
     fn id_prefix_needs_a_minimum_length() {
         let instances = ["abcd1", "abcd12", "ffff"].map(|id| instance(id, "web", "Alive"));
-        assert_eq!(ids(by_id("abcd1", &instances)), ["abcd1"]);
-        assert_eq!(ids(by_id("abcd", &instances)), ["abcd1", "abcd12"]);
-        assert_eq!(ids(by_id("abc", &instances)), [""; 0]);
-        assert_eq!(ids(by_id("ffff", &instances)), ["ffff"]);
-        assert_eq!(ids(by_id("fffff", &instances)), [""; 0]);
+        assert_eq!(ids(select_by_id("abcd1", &instances)), ["abcd1"]);
+        assert_eq!(ids(select_by_id("abcd", &instances)), ["abcd1", "abcd12"]);
+        assert_eq!(ids(select_by_id("abc", &instances)), [""; 0]);
+        assert_eq!(ids(select_by_id("ffff", &instances)), ["ffff"]);
+        assert_eq!(ids(select_by_id("fffff", &instances)), [""; 0]);
     }
 
     #[test]
@@ -74,10 +74,10 @@ mod tests {
         let instances = ["5f0c3a9e1b22", "5f0c"].map(|id| instance(id, "web", "Alive"));
         let full = format!("5f0c3a9e1b22{}", "0".repeat(52));
         for word in [&full[..], &full[..13]] {
-            assert_eq!(ids(by_id(word, &instances)), ["5f0c3a9e1b22"]);
+            assert_eq!(ids(select_by_id(word, &instances)), ["5f0c3a9e1b22"]);
         }
         for word in [&format!("{full}0"), "5f0c3a9e1b22-web", "5f0c3a9e1b230"] {
-            assert_eq!(ids(by_id(word, &instances)), [""; 0], "{word}");
+            assert_eq!(ids(select_by_id(word, &instances)), [""; 0], "{word}");
         }
     }
 
@@ -88,7 +88,7 @@ mod tests {
             instance("b", "web", "Unhealthy"),
             instance("c", "db", "Tombstone"),
         ];
-        assert_eq!(ids(by_name("web", &instances)), ["b"]);
-        assert_eq!(ids(by_name("db", &instances)), ["c"]);
+        assert_eq!(ids(select_by_name("web", &instances)), ["b"]);
+        assert_eq!(ids(select_by_name("db", &instances)), ["c"]);
     }
 }

@@ -1,17 +1,22 @@
 //! The load-balancing settings `Sticky`, `SidecarBackup` and `OnUnhealthy`, which every discovery
 //! source supports. Pure.
 
-use catalog::{Port, ProxyMode, Service, Sticky, Tags};
+use catalog::{Port, ProxyMode, Service, StickyMode, Tags};
 
 use crate::{Diagnostic, parse_bool};
 
-pub(crate) const STICKY: &str = "Sticky";
-pub(crate) const BACKUP: &str = "SidecarBackup";
-/// The name of [`BACKUP`] in version 0.4.0. Backup tools use this label too, so it only counts if
-/// its value is true and [`BACKUP`] is not set.
-pub(crate) const PLAIN_BACKUP: &str = "Backup";
-pub(crate) const ON_UNHEALTHY: &str = "OnUnhealthy";
-pub(crate) const SETTINGS: [&str; 4] = [STICKY, BACKUP, PLAIN_BACKUP, ON_UNHEALTHY];
+pub(crate) const STICKY_LABEL: &str = "Sticky";
+pub(crate) const BACKUP_LABEL: &str = "SidecarBackup";
+/// The name of [`BACKUP_LABEL`] in version 0.4.0. Backup tools use this label too, so it only
+/// counts if its value is true and [`BACKUP_LABEL`] is not set.
+pub(crate) const LEGACY_BACKUP_LABEL: &str = "Backup";
+pub(crate) const ON_UNHEALTHY_LABEL: &str = "OnUnhealthy";
+pub(crate) const BALANCING_LABELS: [&str; 4] = [
+    STICKY_LABEL,
+    BACKUP_LABEL,
+    LEGACY_BACKUP_LABEL,
+    ON_UNHEALTHY_LABEL,
+];
 /// Maximum length of a value in messages, in characters.
 const VALUE_CHARS_MAX: usize = 80;
 
@@ -19,18 +24,20 @@ const VALUE_CHARS_MAX: usize = 80;
 /// invalid one. `value` looks up a setting by name.
 ///
 /// A record that offers no port is left unchanged.
-pub(crate) fn apply<'a>(
+pub(crate) fn apply_settings<'a>(
     service: &mut Service,
     value: impl Fn(&str) -> Option<&'a str>,
 ) -> Vec<Diagnostic> {
     let mut mistakes = Vec::new();
-    if !service.port_list().iter().any(Port::is_offered) {
+    if !service.port_list().iter().any(Port::is_routable) {
         return mistakes;
     }
     let value = |name: &str| value(name).unwrap_or_default().trim();
-    for name in [STICKY, BACKUP, ON_UNHEALTHY] {
+    for name in [STICKY_LABEL, BACKUP_LABEL, ON_UNHEALTHY_LABEL] {
         let value = match value(name) {
-            "" if name == BACKUP && parse_bool(value(PLAIN_BACKUP)) == Some(true) => "true",
+            "" if name == BACKUP_LABEL && parse_bool(value(LEGACY_BACKUP_LABEL)) == Some(true) => {
+                "true"
+            }
             value => value,
         };
         if let Err((expected, likely)) = apply_setting(&mut service.traits, name, value) {
@@ -42,11 +49,11 @@ pub(crate) fn apply<'a>(
             });
         }
     }
-    if let Some(sticky) = service.traits.sticky().filter(Sticky::needs_http)
+    if let Some(sticky) = service.traits.sticky().filter(StickyMode::needs_http)
         && service.mode() == Some(ProxyMode::Tcp)
     {
         let text = format!(
-            "{STICKY}={sticky} has no effect in mode tcp; set ProxyMode=http, or {STICKY}=client"
+            "{STICKY_LABEL}={sticky} has no effect in mode tcp; set ProxyMode=http, or {STICKY_LABEL}=client"
         );
         mistakes.push(Diagnostic::new(text).set_label("ProxyMode", "http"));
     }
@@ -62,12 +69,12 @@ fn apply_setting(
     let is = |word: &str| value.eq_ignore_ascii_case(word);
     match name {
         _ if value.is_empty() || parse_bool(value) == Some(false) => {}
-        STICKY => traits.set_sticky(
-            &Sticky::parse(value)
+        STICKY_LABEL => traits.set_sticky(
+            &StickyMode::parse(value)
                 .ok_or(("cookie, cookie:NAME, header:NAME, client", Some("cookie")))?,
         ),
-        BACKUP if parse_bool(value) == Some(true) => traits.set_backup(),
-        BACKUP => return Err(("true, false", None)),
+        BACKUP_LABEL if parse_bool(value) == Some(true) => traits.set_backup(),
+        BACKUP_LABEL => return Err(("true, false", None)),
         _ if is("close") => traits.set_closes_connections(),
         _ if is("keep") => {}
         _ => return Err(("close, keep", Some("close"))),

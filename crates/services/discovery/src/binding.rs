@@ -27,7 +27,7 @@ impl Binding {
     }
 
     /// The endpoints inside the container.
-    pub fn endpoints(&self) -> impl Iterator<Item = SocketAddr> {
+    pub fn container_endpoints(&self) -> impl Iterator<Item = SocketAddr> {
         let ips = self.container_ips.iter();
         ips.map(|ip| SocketAddr::new(*ip, self.container_port))
     }

@@ -51,7 +51,7 @@ pub(crate) struct RunningCaller {
 
 impl CallerIndex {
     /// Returns the service name of the container that had this address at this time.
-    pub fn name_at(&self, ip: IpAddr, time: SystemTime) -> Option<&str> {
+    pub fn service_name_at(&self, ip: IpAddr, time: SystemTime) -> Option<&str> {
         let leases = self.leases.get(&CallerKey::Address(ip))?.iter();
         let covering = leases
             .filter(|lease| lease.since <= time && lease.until.is_none_or(|until| time <= until));
@@ -111,7 +111,7 @@ impl CallerIndex {
                 }
             }
         }
-        self.expire(now) || is_changed
+        self.expire_leases(now) || is_changed
     }
 
     /// Ends a container's leases at `time`, replacing any later end time that [`Self::update`] has
@@ -136,7 +136,7 @@ impl CallerIndex {
 
     /// Removes the leases that ended long ago, and the oldest ones beyond the limit. Returns
     /// whether there were any.
-    fn expire(&mut self, now: SystemTime) -> bool {
+    fn expire_leases(&mut self, now: SystemTime) -> bool {
         let leases = self.leases.values().flatten();
         let mut ends: Vec<SystemTime> = leases.filter_map(|lease| lease.until).collect();
         ends.sort_unstable();
@@ -183,7 +183,7 @@ mod tests {
         containers.update(&running("web", 8, 5), true, at(30));
         assert!(containers.record_exit("job", at(20)));
         assert!(!containers.record_exit("job", at(21)));
-        let names = [4, 15, 20, 21, 99].map(|time| containers.name_at(IP, at(time)));
+        let names = [4, 15, 20, 21, 99].map(|time| containers.service_name_at(IP, at(time)));
         let [job, web] = ["job", "web"].map(Some);
         assert_eq!(names, [None, job, job, web, web]);
         let names = [7, 8, 9].map(|group| containers.name_by_cgroup(group));
@@ -197,7 +197,7 @@ mod tests {
         containers.update(&running("before", 7, 10), false, at(10));
         containers.record_exit("before", at(11));
         containers.update(&running("after", 8, 13), false, at(13));
-        assert_eq!(containers.name_at(IP, at(12)), None);
+        assert_eq!(containers.service_name_at(IP, at(12)), None);
     }
 
     #[test]

@@ -22,7 +22,7 @@ use sys::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-const FILE: StateFile = StateFile {
+const CONTAINERS_STATE_FILE: StateFile = StateFile {
     name: "containers.json",
     version: 1,
     // About two hundred bytes for each container.
@@ -68,7 +68,9 @@ impl StoredContainers {
 /// Loads the state saved by the previous agent. Containers from an earlier boot are dropped.
 /// Blocks.
 pub fn load(directory: &StateDirectory) -> StoredContainers {
-    let mut stored: StoredContainers = directory.load_json(FILE).unwrap_or_default();
+    let mut stored: StoredContainers = directory
+        .load_json(CONTAINERS_STATE_FILE)
+        .unwrap_or_default();
     let boot = boot_id();
     if stored.boot != boot {
         stored.containers.clear();
@@ -86,7 +88,7 @@ pub async fn save_on_change(
     while changed_or_shutdown(&mut host_rx, &shutdown).await {
         let differs = stored.update(&host_rx.borrow_and_update());
         if differs {
-            directory.save_json(FILE, &stored).await;
+            directory.save_json(CONTAINERS_STATE_FILE, &stored).await;
         }
     }
 }
@@ -111,10 +113,18 @@ mod tests {
         let content = |boot: &str| {
             format!(r#"{{"boot":"{boot}","containers":{containers},"published":[["tcp",80]]}}"#)
         };
-        fs::write(path.path().join(FILE.name), content(&boot_id())).unwrap();
+        fs::write(
+            path.path().join(CONTAINERS_STATE_FILE.name),
+            content(&boot_id()),
+        )
+        .unwrap();
         let loaded = load(&directory);
         assert_eq!(serde_json::to_string(&loaded).unwrap(), content(&boot_id()));
-        fs::write(path.path().join(FILE.name), content("earlier")).unwrap();
+        fs::write(
+            path.path().join(CONTAINERS_STATE_FILE.name),
+            content("earlier"),
+        )
+        .unwrap();
         let mut host = LocalHost::default();
         load(&directory).restore(&mut host);
         assert!(host.containers.is_empty());
@@ -123,8 +133,12 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(FILE, |directory| {
-            FILE.encode(&directory.load_json::<StoredContainers>(FILE).unwrap())
+        sys::release_fixtures::assert_state_survives(CONTAINERS_STATE_FILE, |directory| {
+            CONTAINERS_STATE_FILE.encode(
+                &directory
+                    .load_json::<StoredContainers>(CONTAINERS_STATE_FILE)
+                    .unwrap(),
+            )
         });
     }
 }

@@ -29,7 +29,7 @@ impl Diagnostic {
 
     /// Adds an edit to the suggested fix.
     #[must_use]
-    pub fn edit(mut self, edit: ContainerEdit) -> Self {
+    pub fn with_edit(mut self, edit: ContainerEdit) -> Self {
         self.edits.push(edit);
         self
     }
@@ -37,7 +37,7 @@ impl Diagnostic {
     /// Adds setting a label to the suggested fix.
     #[must_use]
     pub fn set_label(self, label: &str, value: impl ToString) -> Self {
-        self.edit(ContainerEdit::Label(
+        self.with_edit(ContainerEdit::Label(
             label.to_owned(),
             Some(value.to_string()),
         ))
@@ -46,7 +46,7 @@ impl Diagnostic {
     /// Adds removing a label to the suggested fix.
     #[must_use]
     pub fn remove_label(self, label: &str) -> Self {
-        self.edit(ContainerEdit::Label(label.to_owned(), None))
+        self.with_edit(ContainerEdit::Label(label.to_owned(), None))
     }
 }
 

@@ -15,7 +15,7 @@ mod supervise;
 pub use ::docker::EngineHealth;
 pub use containers::{CallerIndex, CallerKey};
 pub use diagnostic::{ContainerEdit, Diagnostic, TroubleshootingHints};
-pub use status::{Remarked, SourceStatus, Sources, wall_clock};
+pub use status::{Remarked, SourceStatus, Sources, rfc3339_from_now};
 pub use supervise::{detect_available, run};
 
 use std::{
@@ -157,7 +157,7 @@ impl Instance {
 
     /// This instance with its DNS names in place of their addresses; `None` if no name was
     /// resolved.
-    pub fn as_written(&self) -> Option<Self> {
+    pub fn with_unresolved_names(&self) -> Option<Self> {
         self.written_ports.is_some().then(|| {
             let mut written = self.clone();
             written.service.ports = written.written_ports.take();
@@ -339,7 +339,7 @@ pub struct Settings {
     /// Address of the Docker daemon.
     pub docker: docker::EngineEndpoint,
     /// Rule for the names of containers' services.
-    pub docker_naming: docker::Naming,
+    pub docker_naming: docker::ServiceNaming,
     /// Rules for labels.
     pub docker_rules: docker::LabelRules,
     /// How long containers stay announced while the Docker daemon is unreachable; `None` means

@@ -119,7 +119,7 @@ pub enum StaticError {
 
 impl StaticError {
     /// Converts the error to a problem with a remedy. `path` is the static file.
-    pub fn problem(&self, path: &Path) -> Problem {
+    pub fn to_problem(&self, path: &Path) -> Problem {
         let problem = Problem::failed("static", self.to_string());
         if matches!(self, Self::Missing { .. }) {
             return problem;
@@ -133,7 +133,7 @@ impl StaticError {
     }
 
     /// The source state to report for this error.
-    fn state(&self) -> &'static str {
+    fn source_state(&self) -> &'static str {
         match self {
             Self::Read { error, .. } if error.kind() == io::ErrorKind::InvalidData => "invalid",
             Self::Missing { .. } | Self::NoFile { .. } | Self::Read { .. } => "unreachable",
@@ -191,7 +191,7 @@ pub fn parse(
     let mut ids = BTreeSet::new();
     for target in targets {
         let written = target.service.name.clone();
-        let instance = instance(target, config, now);
+        let instance = target_to_instance(target, config, now);
         let name = instance.service.name.clone();
         if name != written {
             content.remarks.push(format!(
@@ -237,10 +237,10 @@ fn is_yaml(text: &str) -> bool {
     })
 }
 
-fn instance(target: StaticTarget, config: &StaticConfig, now: Timestamp) -> Instance {
+fn target_to_instance(target: StaticTarget, config: &StaticConfig, now: Timestamp) -> Instance {
     let mut service = target
         .service
-        .record(&config.hostname, config.advertise_ip, now);
+        .to_record(&config.hostname, config.advertise_ip, now);
     service.id = stable_id(&service);
     let word = |text: String| {
         let text = text.trim_matches(is_invisible);
@@ -354,7 +354,7 @@ struct StaticFileWatcher {
 
 impl StaticFileWatcher {
     async fn watch(&mut self, reload_rx: watch::Receiver<u64>) {
-        let mut watcher = FileWatcher::new(&[&self.config.path]).reloaded_by(reload_rx);
+        let mut watcher = FileWatcher::new(&[&self.config.path]).with_reload_trigger(reload_rx);
         loop {
             let Ok(is_reload) = self.follow_names_until_edit(&mut watcher).await else {
                 return;
@@ -371,10 +371,12 @@ impl StaticFileWatcher {
                 }
                 Err(error) => {
                     if let StaticError::Read { .. } = error {
-                        watcher.retry();
+                        watcher.force_next_change();
                     }
-                    let (problem, count) = (error.problem(&self.config.path), self.announced.len());
-                    self.reporter.mark_lost(error.state(), problem, count, None);
+                    let (problem, count) =
+                        (error.to_problem(&self.config.path), self.announced.len());
+                    self.reporter
+                        .mark_lost(error.source_state(), problem, count, None);
                 }
             }
         }
@@ -398,7 +400,7 @@ impl StaticFileWatcher {
             }
             let mut changed = Vec::new();
             for instance in self.announced.values_mut() {
-                if self.names.apply(instance) {
+                if self.names.apply_addresses(instance) {
                     changed.push(instance.clone());
                 }
             }
@@ -411,11 +413,11 @@ impl StaticFileWatcher {
     /// Sends the instances of the file. An error means that the receiver is closed.
     async fn announce(&mut self, content: StaticServices) -> Result<(), ()> {
         self.names
-            .follow(&content.instances, FIRST_LOOKUP_TIMEOUT)
+            .track_names(&content.instances, FIRST_LOOKUP_TIMEOUT)
             .await;
         let mut now = BTreeMap::new();
         for mut instance in content.instances {
-            self.names.apply(&mut instance);
+            self.names.apply_addresses(&mut instance);
             if let Some(previous) = self.announced.get(&instance.service.id) {
                 instance.service.created = previous.service.created;
             }

@@ -20,13 +20,13 @@ use crate::{CallerIndex, Instance, SourceName};
 /// Maximum number of diagnostics per subject (a container, pod or file), and maximum number of
 /// subjects with diagnostics. Further diagnostics of a subject are only counted.
 const DIAGNOSTICS_MAX: usize = 32;
-const SUBJECTS_MAX: usize = 10_000;
+const DIAGNOSED_SUBJECTS_MAX: usize = 10_000;
 /// Maximum number of subjects per source whose problems are logged and registered, so that other
 /// components' problems still fit.
-const REGISTERED_MAX: usize = 256;
+const REGISTERED_SUBJECTS_MAX: usize = 256;
 /// Maximum number of remembered names of former containers. The catalog keeps the same number of
 /// tombstones per host.
-const FORMER_NAMES_MAX: usize = 256;
+const FORMER_CONTAINER_NAMES_MAX: usize = 256;
 
 /// The status of all sources.
 #[derive(Debug, Clone, Default)]
@@ -93,7 +93,7 @@ impl Sources {
 
     /// Returns the ID of the last announced container with this name, even if Docker has since
     /// removed it.
-    pub fn last_container(&self, name: &str) -> Option<&String> {
+    pub fn last_container_id(&self, name: &str) -> Option<&String> {
         let mut former = self.former_names.iter();
         let former = former.find(|(former, _)| former == name);
         self.names.get(name).or_else(|| Some(&former?.1))
@@ -160,7 +160,7 @@ impl StatusReporter {
                     sources.former_names.push_front((name, id));
                 }
             }
-            sources.former_names.truncate(FORMER_NAMES_MAX);
+            sources.former_names.truncate(FORMER_CONTAINER_NAMES_MAX);
             // Do not wake the receivers: none of them waits for a name.
             false
         });
@@ -181,7 +181,7 @@ impl StatusReporter {
         self.update(|status| {
             before = std::mem::replace(&mut status.state, state.to_owned());
             if before != state {
-                (status.since, status.held_until) = (wall_clock(Duration::ZERO), None);
+                (status.since, status.held_until) = (rfc3339_from_now(Duration::ZERO), None);
             }
         });
         before
@@ -213,7 +213,8 @@ impl StatusReporter {
         self.update(|status| {
             let previous = status.held_until.take();
             let held_for = held_for.filter(|_| instances > 0);
-            status.held_until = held_for.map(|left| previous.unwrap_or_else(|| wall_clock(left)));
+            status.held_until =
+                held_for.map(|left| previous.unwrap_or_else(|| rfc3339_from_now(left)));
             status.instances = instances;
             if instances > 0 {
                 let until = status.held_until.as_deref().unwrap_or("it is corrected");
@@ -252,7 +253,7 @@ impl StatusReporter {
         );
         if problems.is_empty() {
             self.subjects.remove(key).unwrap_or_default().set(None);
-        } else if self.subjects.len() < REGISTERED_MAX || self.subjects.contains_key(key) {
+        } else if self.subjects.len() < REGISTERED_SUBJECTS_MAX || self.subjects.contains_key(key) {
             let reporter = self.subjects.entry(key.to_owned()).or_default();
             reporter.set(problems.into_iter().take(DIAGNOSTICS_MAX));
         }
@@ -260,7 +261,7 @@ impl StatusReporter {
         let key = (self.name, key.to_owned());
         self.sources_tx.send_modify(|sources| {
             sources.remarks.remove(&key);
-            if !remarks.is_empty() && sources.remarks.len() < SUBJECTS_MAX {
+            if !remarks.is_empty() && sources.remarks.len() < DIAGNOSED_SUBJECTS_MAX {
                 let remarked = Remarked {
                     source,
                     subject,
@@ -283,7 +284,7 @@ impl StatusReporter {
 }
 
 /// Formats the wall-clock time `from_now` in the future as RFC 3339.
-pub fn wall_clock(from_now: Duration) -> String {
+pub fn rfc3339_from_now(from_now: Duration) -> String {
     let then = jiff::Timestamp::now().checked_add(from_now);
     // A time that is too far away becomes the latest possible one.
     format!("{:.3}", then.unwrap_or(jiff::Timestamp::MAX))
@@ -318,10 +319,10 @@ mod tests {
         assert_eq!(remarked.remarks, ["stopping", "1"]);
         assert_eq!(reporter.subjects["ab"].problems(), [problem(1)]);
 
-        for number in 0..2 * REGISTERED_MAX {
+        for number in 0..2 * REGISTERED_SUBJECTS_MAX {
             reporter.set_diagnostics(&number.to_string(), "web", None, vec![problem(number)]);
         }
-        assert_eq!(reporter.subjects.len(), REGISTERED_MAX);
+        assert_eq!(reporter.subjects.len(), REGISTERED_SUBJECTS_MAX);
         reporter.retain_diagnostics(|key| key == "ab");
         assert_eq!(
             sources_rx

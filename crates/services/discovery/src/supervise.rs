@@ -17,12 +17,12 @@ use super::{
 use net::resolver::Resolver;
 
 /// Ping timeout, after which the Docker daemon counts as absent.
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
+const DOCKER_PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Ping timeout for a local socket. Without a daemon, it refuses the connection within this time.
-const LOCAL_ENGINE_TIMEOUT: Duration = Duration::from_millis(500);
+const LOCAL_DOCKER_PING_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long after startup the containers' stored ports stay reserved while the Docker daemon is
 /// absent.
-const ENGINE_EXPECTED_FOR: Duration = Duration::from_secs(300);
+const DOCKER_STARTUP_GRACE: Duration = Duration::from_secs(300);
 /// Interval at which absent sources are looked for again.
 const DETECTION_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -33,22 +33,22 @@ pub async fn detect_available(
     static_file: &Path,
     resolver: &Resolver,
 ) -> Vec<SourceName> {
-    let engine = has_engine(docker, resolver)
+    let engine = has_docker_daemon(docker, resolver)
         .await
         .then_some(SourceName::Docker);
     let file = static_file.exists().then_some(SourceName::Static);
     engine.into_iter().chain(file).collect()
 }
 
-async fn has_engine(endpoint: &EngineEndpoint, resolver: &Resolver) -> bool {
+async fn has_docker_daemon(endpoint: &EngineEndpoint, resolver: &Resolver) -> bool {
     if !matches!(endpoint, EngineEndpoint::Unix(_)) {
-        return docker::ping_engine(endpoint, resolver, ENGINE_TIMEOUT)
+        return docker::ping_engine(endpoint, resolver, DOCKER_PING_TIMEOUT)
             .await
             .is_ok();
     }
     // A timeout counts as present: at boot, systemd holds the socket and only starts Docker once
     // this agent is routing.
-    let answer = docker::ping_engine(endpoint, resolver, LOCAL_ENGINE_TIMEOUT).await;
+    let answer = docker::ping_engine(endpoint, resolver, LOCAL_DOCKER_PING_TIMEOUT).await;
     matches!(answer, Ok(_) | Err(EngineError::Timeout(_)))
 }
 
@@ -78,7 +78,7 @@ pub async fn run(
         sys::task::spawn_in(&mut tasks, supervisor.clone().supervise(*source));
     }
     if automatic {
-        supervisor.detect(sources, &mut tasks).await;
+        supervisor.start_detected_sources(sources, &mut tasks).await;
     } else if !sources.contains(&SourceName::Docker) {
         supervisor.forget_published_ports();
     }
@@ -96,7 +96,7 @@ struct Supervisor {
 impl Supervisor {
     /// Starts the Docker and static file sources when they become available, unless already
     /// `started`.
-    async fn detect(&self, mut started: Vec<SourceName>, tasks: &mut JoinSet<()>) {
+    async fn start_detected_sources(&self, mut started: Vec<SourceName>, tasks: &mut JoinSet<()>) {
         let settings = &self.settings;
         let (mut reload_rx, mut reporter) = (settings.reload_rx.clone(), Reporter::default());
         let began = Instant::now();
@@ -104,17 +104,17 @@ impl Supervisor {
             let has_file = started.contains(&SourceName::Static) || settings.static_file.exists();
             let mut error = None;
             if !started.contains(&SourceName::Docker) {
-                error = docker::ping_engine(&settings.docker, &self.resolver, ENGINE_TIMEOUT)
+                error = docker::ping_engine(&settings.docker, &self.resolver, DOCKER_PING_TIMEOUT)
                     .await
                     .err();
             }
-            if error.is_some() && began.elapsed() >= ENGINE_EXPECTED_FOR {
+            if error.is_some() && began.elapsed() >= DOCKER_STARTUP_GRACE {
                 self.forget_published_ports();
             }
             reporter.set(
                 error
                     .as_ref()
-                    .and_then(|error| self.problem(error, has_file)),
+                    .and_then(|error| self.docker_absent_problem(error, has_file)),
             );
             for (source, is_there) in [
                 (SourceName::Docker, error.is_none()),
@@ -146,8 +146,8 @@ impl Supervisor {
 
     /// Describes why Docker was not auto-detected. A missing socket is no problem on a host with a
     /// static file.
-    fn problem(&self, error: &EngineError, has_file: bool) -> Option<Problem> {
-        let mut problem = error.problem(&self.settings.docker);
+    fn docker_absent_problem(&self, error: &EngineError, has_file: bool) -> Option<Problem> {
+        let mut problem = error.to_problem(&self.settings.docker);
         if !matches!(error, EngineError::Connect(error) if error.kind() == ErrorKind::NotFound) {
             return Some(problem);
         }
@@ -188,7 +188,7 @@ impl Supervisor {
         let (hostname, sources_tx) = (settings.hostname, settings.status_tx);
         match source {
             SourceName::Docker => {
-                let jobs = docker::jobs::follow(
+                let jobs = docker::jobs::watch_jobs(
                     settings.docker.clone(),
                     resolver.clone(),
                     settings.jobs_tx,
@@ -246,8 +246,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("docker.sock");
         let (endpoint, resolver) = (EngineEndpoint::Unix(path.clone()), Resolver::default());
-        assert!(!has_engine(&endpoint, &resolver).await);
+        assert!(!has_docker_daemon(&endpoint, &resolver).await);
         let _listener = UnixListener::bind(path).unwrap();
-        assert!(has_engine(&endpoint, &resolver).await);
+        assert!(has_docker_daemon(&endpoint, &resolver).await);
     }
 }

@@ -7,10 +7,10 @@ use std::{cell::RefCell, collections::BTreeSet, fmt, net::IpAddr};
 use catalog::{Port, Protocol, Service};
 use gotemplate::{Functions, Parameter, Template, Value};
 
-use catalog::template_context::{Instance, real_port};
+use catalog::template_context::{TemplateInstance, instance_port_value};
 
 /// Maximum number of recorded `tcp`/`udp` calls that matched no port.
-const MISSING_MAX: usize = 4;
+const UNMATCHED_CALLS_MAX: usize = 4;
 
 /// Reason for a failed template.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -28,17 +28,17 @@ pub(super) enum ArgumentsError {
 pub(super) struct EvaluatedTemplate {
     pub(super) text: String,
     /// The distinct `tcp`/`udp` calls that matched no port.
-    pub(super) missing: Vec<PortCall>,
+    pub(super) missing: Vec<TemplatePortCall>,
 }
 
 /// A call of `tcp` or `udp` in a template. Displayed as it is written there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct PortCall {
+pub(super) struct TemplatePortCall {
     pub(super) protocol: Protocol,
     pub(super) number: i64,
 }
 
-impl fmt::Display for PortCall {
+impl fmt::Display for TemplatePortCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{{{{ {} {} }}}}", self.protocol.as_str(), self.number)
     }
@@ -53,7 +53,7 @@ impl fmt::Display for PortCall {
 ///
 /// If the template refers only to private ports, or the instance has no other ports, both `host`
 /// and `container` are the address of the private ports instead.
-pub(super) fn evaluate(
+pub(super) fn evaluate_template(
     source: &str,
     service: &Service,
     advertise_ip: IpAddr,
@@ -65,13 +65,13 @@ pub(super) fn evaluate(
         });
     }
     let host = advertise_ip.to_string();
-    let (evaluated, mut named) = execute(source, service, &host, &service.hostname)?;
+    let (evaluated, mut named) = execute_template(source, service, &host, &service.hostname)?;
     if named.is_empty() {
         named.extend(service.port_list());
     }
     match named.first() {
         Some(port) if named.iter().all(|port| port.is_private()) => {
-            Ok(execute(source, service, &port.ip, &port.ip)?.0)
+            Ok(execute_template(source, service, &port.ip, &port.ip)?.0)
         }
         _ => Ok(evaluated),
     }
@@ -79,7 +79,7 @@ pub(super) fn evaluate(
 
 /// Executes a template with these values of `host` and `container`. Also returns the ports that it
 /// names.
-fn execute<'a>(
+fn execute_template<'a>(
     source: &str,
     service: &'a Service,
     host: &str,
@@ -94,7 +94,9 @@ fn execute<'a>(
                 .and_then(|number| u16::try_from(number).ok())
                 .and_then(|number| {
                     let is_named = |port: &&Port| {
-                        port.is_named() && port.port == number && port.protocol() == Some(protocol)
+                        port.is_routed_by_name()
+                            && port.port == number
+                            && port.protocol() == Some(protocol)
                     };
                     let by_name = || service.port_list().iter().find(is_named);
                     service
@@ -103,15 +105,15 @@ fn execute<'a>(
                 });
             named.borrow_mut().extend(matched);
             if let (None, Some(number)) = (matched, number) {
-                let call = PortCall { protocol, number };
+                let call = TemplatePortCall { protocol, number };
                 let mut missing = missing.borrow_mut();
-                if missing.len() < MISSING_MAX && !missing.contains(&call) {
+                if missing.len() < UNMATCHED_CALLS_MAX && !missing.contains(&call) {
                     missing.push(call);
                 }
             }
             Ok(match matched {
                 Some(port) => Value::Int(port.port.into()),
-                None => real_port(service, number, protocol),
+                None => instance_port_value(service, number, protocol),
             })
         }
     };
@@ -121,7 +123,7 @@ fn execute<'a>(
         .with("tcp", &[Parameter::Int64], port(Protocol::Tcp))
         .with("udp", &[Parameter::Int64], port(Protocol::Udp));
     let template = Template::parse("check", source, &functions.names())?;
-    let text = template.execute(&Value::object(Instance::new(service)), &functions)?;
+    let text = template.execute(&Value::object(TemplateInstance::new(service)), &functions)?;
     drop(functions);
     let missing = missing.into_inner();
     Ok((EvaluatedTemplate { text, missing }, named.into_inner()))
@@ -165,7 +167,7 @@ mod tests {
     }
 
     fn render(source: &str) -> Result<String, String> {
-        let evaluated = evaluate(source, &record(), "10.20.0.11".parse().unwrap());
+        let evaluated = evaluate_template(source, &record(), "10.20.0.11".parse().unwrap());
         Ok(evaluated.map_err(|error| error.to_string())?.text)
     }
 
@@ -259,7 +261,7 @@ mod tests {
             (&mixed, "{{ host }}:8080", "10.20.0.11:8080"),
             (&only, "{{ host }}:8080", "172.17.0.2:8080"),
         ] {
-            let evaluated = evaluate(source, service, "10.20.0.11".parse().unwrap());
+            let evaluated = evaluate_template(source, service, "10.20.0.11".parse().unwrap());
             assert_eq!(evaluated.unwrap().text, output, "{source}");
         }
     }
@@ -272,17 +274,23 @@ mod tests {
         };
         let source = "{{ len .Ports }} {{ range .Ports }}x{{ else }}none{{ end }}";
         let ip = "::1".parse().unwrap();
-        assert_eq!(evaluate(source, &service, ip).unwrap().text, "0 none");
-        assert_eq!(evaluate("{{ host }}", &service, ip).unwrap().text, "::1");
+        assert_eq!(
+            evaluate_template(source, &service, ip).unwrap().text,
+            "0 none"
+        );
+        assert_eq!(
+            evaluate_template("{{ host }}", &service, ip).unwrap().text,
+            "::1"
+        );
     }
     #[test]
     fn missing_ports_are_deduplicated_and_bounded() {
         let source = "{{ tcp 80 }}{{ tcp 80 }}{{ udp 10100 }}{{ tcp 9000 }}";
-        let evaluated = evaluate(source, &record(), "::1".parse().unwrap()).unwrap();
+        let evaluated = evaluate_template(source, &record(), "::1".parse().unwrap()).unwrap();
         let calls: Vec<String> = evaluated.missing.iter().map(ToString::to_string).collect();
         assert_eq!(calls, ["{{ tcp 80 }}", "{{ udp 10100 }}"]);
         let many: String = (1..100).map(|n| format!("{{{{ tcp {n} }}}}")).collect();
-        let evaluated = evaluate(&many, &record(), "::1".parse().unwrap()).unwrap();
-        assert_eq!(evaluated.missing.len(), MISSING_MAX);
+        let evaluated = evaluate_template(&many, &record(), "::1".parse().unwrap()).unwrap();
+        assert_eq!(evaluated.missing.len(), UNMATCHED_CALLS_MAX);
     }
 }

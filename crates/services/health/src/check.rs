@@ -28,9 +28,9 @@ use net::{
 use sys::{subprocess::shell_words, text::suggest::Vocabulary};
 
 /// Labels of a check's kind and arguments, and the prefix of those with header fields.
-const KIND: &str = "HealthCheck";
-const ARGS: &str = "HealthCheckArgs";
-const HEADER: &str = "HealthCheckHeader_";
+const KIND_LABEL: &str = "HealthCheck";
+const ARGS_LABEL: &str = "HealthCheckArgs";
+const HEADER_LABEL_PREFIX: &str = "HealthCheckHeader_";
 
 /// Check plan of an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl CheckPlan {
     }
 
     /// Replaces a default HTTP check with its TCP fallback.
-    pub(super) fn fall_back(&mut self) {
+    pub(super) fn fall_back_to_tcp(&mut self) {
         if let Some(trial) = self.trial.take() {
             (self.kind, self.check) = (CheckKind::Tcp, trial.fallback);
             self.default_notice = Some(self.default_notice());
@@ -86,7 +86,7 @@ impl CheckPlan {
     }
 
     /// Returns the known explanation for a failure. `has_answered` is whether the server responded.
-    pub(super) fn cause(&self, has_answered: bool) -> Option<&Diagnostic> {
+    pub(super) fn failure_cause(&self, has_answered: bool) -> Option<&Diagnostic> {
         let doubt = self.possible_cause.as_ref().filter(|_| !has_answered);
         self.cause.as_ref().or(doubt)
     }
@@ -269,13 +269,13 @@ impl fmt::Debug for Check {
 }
 
 impl Check {
-    fn unreachable() -> Self {
+    fn for_unreachable_ports() -> Self {
         let reason = "this host cannot connect to the container".to_owned();
         Self::Unusable { reason }
     }
 
     /// Whether it passes only if the agent can connect to the instance.
-    pub(super) fn connects(&self) -> bool {
+    pub(super) fn needs_connection(&self) -> bool {
         matches!(
             self,
             Self::HttpGet { .. } | Self::Tcp { .. } | Self::AnyTcp { .. } | Self::Grpc { .. }
@@ -283,7 +283,7 @@ impl Check {
     }
 
     /// Whether another run would always have the same result.
-    pub(super) fn is_constant(&self) -> bool {
+    pub(super) fn has_constant_result(&self) -> bool {
         matches!(
             self,
             Self::AlwaysSuccessful
@@ -351,16 +351,16 @@ pub fn check_diagnostics(
     bind_ip: IpAddr,
 ) -> Vec<Diagnostic> {
     let defaults = CheckDefaults::new(advertise_ip, bind_ip, "", Duration::ZERO, Duration::ZERO);
-    let plan = plan(instance, &defaults);
+    let plan = build_plan(instance, &defaults);
     let remarks = plan.default_notice.into_iter().chain(plan.notices);
     remarks.chain(plan.possible_cause).collect()
 }
 
 /// Makes the check plan of an instance.
-pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
+pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
     // The `Host` header and TLS need the DNS name of a static service. The dialer maps it to the
     // announced address.
-    let written = instance.as_written();
+    let written = instance.with_unresolved_names();
     let instance = written.as_ref().unwrap_or(instance);
     let mut plan = CheckPlan {
         kind: CheckKind::AlwaysSuccessful,
@@ -401,8 +401,8 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
             "health check arguments {redacted:?} are ignored because {reason}"
         ));
         plan.notices.push(match word {
-            None => notice.set_label(KIND, guess_kind(args)),
-            Some(_) => notice.remove_label(ARGS),
+            None => notice.set_label(KIND_LABEL, guess_kind(args)),
+            Some(_) => notice.remove_label(ARGS_LABEL),
         });
     }
     if plan.kind != CheckKind::HttpGet && !spec.headers.0.is_empty() {
@@ -410,7 +410,11 @@ pub(super) fn plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         let notice = Diagnostic::new(format!(
             "headers of the health check are ignored because {kind} sends none"
         ));
-        let labels = spec.headers.0.keys().map(|name| format!("{HEADER}{name}"));
+        let labels = spec
+            .headers
+            .0
+            .keys()
+            .map(|name| format!("{HEADER_LABEL_PREFIX}{name}"));
         plan.notices
             .push(labels.fold(notice, |notice, label| notice.remove_label(&label)));
     }
@@ -434,16 +438,16 @@ impl CheckPlan {
         let (policy, bad) = policy::from_spec(spec, self.policy);
         self.policy = policy;
         self.notices.extend(bad);
-        if !self.check.is_constant() {
+        if !self.check.has_constant_result() {
             return;
         }
         // There is only one result, so no threshold above 1 could be reached.
         (self.policy.rise, self.policy.fall) = (1, 1);
         let settings = [
-            policy::INTERVAL,
-            policy::TIMEOUT,
-            policy::RISE,
-            policy::FALL,
+            policy::INTERVAL_SETTING,
+            policy::TIMEOUT_SETTING,
+            policy::RISE_SETTING,
+            policy::FALL_SETTING,
         ];
         let given = settings
             .iter()
@@ -464,28 +468,30 @@ impl CheckPlan {
     fn set_default_check(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         let authority = port::default_authority(instance, defaults.advertise_ip);
         if instance.service.traits.is_in_project() {
-            if let Some(check) = kinds::any_tcp(instance) {
+            if let Some(check) = kinds::any_tcp_check(instance) {
                 (self.kind, self.check) = (CheckKind::Tcp, check);
             }
-        } else if let Some(authority) = authority.filter(|_| !port::is_unchecked(instance)) {
+        } else if let Some(authority) =
+            authority.filter(|_| !port::are_public_ports_all_udp(instance))
+        {
             let endpoint = &defaults.default_endpoint;
             let slash = if endpoint.starts_with('/') { "" } else { "/" };
             let mut url = format!("http://{authority}{slash}{endpoint}");
-            match arguments::evaluate(&url, &instance.service, defaults.advertise_ip) {
+            match arguments::evaluate_template(&url, &instance.service, defaults.advertise_ip) {
                 Ok(evaluated) => url = evaluated.text,
-                Err(error) => self.notices.push(template_error(&url, &error)),
+                Err(error) => self.notices.push(template_error_notice(&url, &error)),
             }
-            let headers = kinds::headers(instance, &mut self.notices);
+            let headers = kinds::parse_headers(instance, &mut self.notices);
             (self.kind, self.check) = (CheckKind::HttpGet, Check::HttpGet { url, headers });
             // No TCP fallback if headers are configured: the user clearly wants an HTTP request.
-            let fallback = kinds::tcp(&authority, instance).ok();
+            let fallback = kinds::tcp_check(&authority, instance).ok();
             let fallback = fallback.filter(|_| instance.check.headers.0.is_empty());
             self.trial = fallback.map(|fallback| HttpTrial {
                 fallback,
                 is_unlabelled: instance.is_unlabelled,
             });
             if port::is_known_not_http(instance) {
-                self.fall_back();
+                self.fall_back_to_tcp();
             }
         }
         if self.kind == CheckKind::AlwaysSuccessful && instance.guidance.is_unreachable {
@@ -499,7 +505,7 @@ impl CheckPlan {
             && spec.args.is_none()
             && spec.headers.0.is_empty();
         self.default_notice = Some(if is_open {
-            notice.set_label(KIND, "Tcp")
+            notice.set_label(KIND_LABEL, "Tcp")
         } else {
             notice
         });
@@ -509,9 +515,9 @@ impl CheckPlan {
     /// that it is not mistaken for a worker without ports. It only stays unchecked if it still
     /// serves over UDP.
     fn check_remaining_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
-        self.check = match address_check(CheckKind::Tcp, "", instance, defaults) {
-            _ if instance.service.port_list().is_empty() => Check::unreachable(),
-            Ok(check) if !port::is_unchecked(instance) => check,
+        self.check = match build_address_check(CheckKind::Tcp, "", instance, defaults) {
+            _ if instance.service.port_list().is_empty() => Check::for_unreachable_ports(),
+            Ok(check) if !port::are_public_ports_all_udp(instance) => check,
             _ => return,
         };
         self.kind = CheckKind::Tcp;
@@ -526,19 +532,19 @@ impl CheckPlan {
             );
             let meant = Vocabulary::from_iter(kinds).closest(word);
             self.notices
-                .push(Diagnostic::new(text).set_label(KIND, meant.unwrap_or("HttpGet")));
+                .push(Diagnostic::new(text).set_label(KIND_LABEL, meant.unwrap_or("HttpGet")));
             CheckKind::HttpGet
         });
         let check = match self.kind {
             CheckKind::AlwaysSuccessful => Ok(Check::AlwaysSuccessful),
-            CheckKind::Docker => kinds::docker(instance).map_err(Diagnostic::new),
-            CheckKind::Kubernetes => kinds::kubernetes(instance).map_err(Diagnostic::new),
+            CheckKind::Docker => kinds::docker_check(instance).map_err(Diagnostic::new),
+            CheckKind::Kubernetes => kinds::kubernetes_check(instance).map_err(Diagnostic::new),
             _ => self.check_from_arguments(instance, defaults),
         };
         if check.is_err() && instance.guidance.is_unreachable {
             // Advice about the arguments would mislead: they name a port that was dropped as
             // unreachable.
-            self.check = Check::unreachable();
+            self.check = Check::for_unreachable_ports();
             return;
         }
         self.check = check.unwrap_or_else(|remark| {
@@ -554,10 +560,10 @@ impl CheckPlan {
                 "Docker reports no address for it",
             ));
         }
-        if self.check.is_constant() {
+        if self.check.has_constant_result() {
             return;
         }
-        match target::diagnose(self.kind, instance, defaults) {
+        match target::diagnose_wrong_target(self.kind, instance, defaults) {
             Some(WrongTarget::Certain(remark)) => {
                 self.cause.get_or_insert_with(|| remark.clone());
                 self.notices.push(remark);
@@ -575,14 +581,14 @@ impl CheckPlan {
         let (kind, notices) = (self.kind, &mut self.notices);
         let args = instance.check.args.as_deref().unwrap_or_default();
         let EvaluatedTemplate { text, missing } =
-            match arguments::evaluate(args, &instance.service, defaults.advertise_ip) {
+            match arguments::evaluate_template(args, &instance.service, defaults.advertise_ip) {
                 Ok(evaluated) => evaluated,
                 Err(error) => {
-                    let notice = template_error(args, &error);
+                    let notice = template_error_notice(args, &error);
                     notices.push(with_fallback_fix(notice, kind, instance, defaults));
                     let (text, missing) = (args.to_owned(), Vec::new());
                     if kind == CheckKind::HttpGet {
-                        let headers = kinds::headers(instance, notices);
+                        let headers = kinds::parse_headers(instance, notices);
                         return Ok(Check::HttpGet { url: text, headers });
                     }
                     EvaluatedTemplate { text, missing }
@@ -595,12 +601,12 @@ impl CheckPlan {
             CheckKind::External => {
                 self.cause = shell_syntax_notice(&text, args);
                 notices.extend(self.cause.clone());
-                kinds::external(&text)
+                kinds::external_check(&text)
             }
             CheckKind::Tcp | CheckKind::Grpc => {
-                address_check(kind, text.trim(), instance, defaults)
+                build_address_check(kind, text.trim(), instance, defaults)
             }
-            _ => kinds::http_get(text, kinds::headers(instance, notices)),
+            _ => kinds::http_get_check(text, kinds::parse_headers(instance, notices)),
         };
         let check = check.map_err(|reason| match missing.next() {
             Some(remark) => with_prefix(&format!("{reason};"), remark),
@@ -634,7 +640,7 @@ fn with_fallback_fix(
     let is_at_host = port.service_port != 0
         && (port.is_private() || port.ip == defaults.advertise_ip.to_string());
     if kind != CheckKind::HttpGet || !is_at_host {
-        return notice.set_label(KIND, "Tcp").remove_label(ARGS);
+        return notice.set_label(KIND_LABEL, "Tcp").remove_label(ARGS_LABEL);
     }
     let args = instance.check.args.as_deref().unwrap_or_default().trim();
     let (scheme, rest) = args.split_once("://").unwrap_or(("", args));
@@ -643,13 +649,13 @@ fn with_fallback_fix(
     let path = if path.contains(['{', '@']) { "" } else { path };
     let port = port.service_port;
     notice.set_label(
-        ARGS,
+        ARGS_LABEL,
         format!("{scheme}://{{{{ host }}}}:{{{{ tcp {port} }}}}/{path}"),
     )
 }
 
 /// Builds a TCP or gRPC check of `host:port`, defaulting to the port that clients use.
-fn address_check(
+fn build_address_check(
     kind: CheckKind,
     text: &str,
     instance: &Instance,
@@ -669,13 +675,13 @@ fn address_check(
         text => text.to_owned(),
     };
     match kind {
-        CheckKind::Grpc => kinds::grpc(&text),
-        _ => kinds::tcp(&text, instance),
+        CheckKind::Grpc => kinds::grpc_check(&text),
+        _ => kinds::tcp_check(&text, instance),
     }
 }
 
 /// Builds the notice for a template that failed and is therefore used literally.
-fn template_error(source: &str, error: &arguments::ArgumentsError) -> Diagnostic {
+fn template_error_notice(source: &str, error: &arguments::ArgumentsError) -> Diagnostic {
     let args = without_credentials(source);
     Diagnostic::new(format!(
         "health check arguments {args:?} are used literally because the template fails: {error}"
@@ -690,7 +696,7 @@ fn shell_syntax_notice(text: &str, args: &str) -> Option<Diagnostic> {
         "the health check command runs without a shell, so {syntax:?} is one of its arguments; write {}",
         line(&without_credentials(args.trim()))
     ));
-    Some(notice.set_label(ARGS, line(args.trim())))
+    Some(notice.set_label(ARGS_LABEL, line(args.trim())))
 }
 
 #[cfg(test)]

@@ -23,26 +23,28 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use self::evidence::evidence;
+use self::evidence::build_evidence;
 use self::task::{CheckOutcome, TaskReport};
 use super::{
     HealthConfig, LocalUpdate,
     address_loss::OwnAddressState,
     check::{self, Check, CheckDefaults, CheckKind, CheckPlan},
-    flap_damping::{CheckState, DAMPING_RULE},
+    flap_damping::{CheckState, DAMPING_RULE_TEXT},
     inventory::{Inventory, InventoryChange},
     listening::{ExaminationResult, ListenFault},
     nat::NatPorts,
     probe::{Probe, ProbeFailure, ProbeSuccess},
 };
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
-use discovery::{Diagnostic, Instance, SourceEvent, SourceName, TroubleshootingHints, wall_clock};
+use discovery::{
+    Diagnostic, Instance, SourceEvent, SourceName, TroubleshootingHints, rfc3339_from_now,
+};
 use net::bind_address;
 use problem::{Problem, Reporter};
 use sys::{log::repeated_failure::RepeatedFailure, task::sleep_until_some};
 
 /// Capacity of the queue of outcomes; tasks wait while it is full.
-const OUTCOMES_MAX: usize = 256;
+const OUTCOME_QUEUE_CAPACITY: usize = 256;
 
 /// The health checker's state for one instance.
 struct MonitoredInstance {
@@ -71,7 +73,7 @@ struct MonitoredInstance {
     examination: Option<AbortOnDropHandle<()>>,
     generation: u64,
     last: Option<CheckEvidence>,
-    findings: Findings,
+    findings: CheckFindings,
     /// Dropping it aborts the task and everything that it has started. `None` while there is
     /// nothing to check.
     task: Option<AbortOnDropHandle<()>>,
@@ -79,7 +81,7 @@ struct MonitoredInstance {
 
 /// Facts about a check that only its results reveal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Findings {
+struct CheckFindings {
     /// A notice about a limitation of the check, from the last passing result.
     notice: Option<Diagnostic>,
     /// The endpoint that the last result refers to, if it differs from the one in the arguments.
@@ -120,7 +122,7 @@ pub(super) async fn run(
     updates_tx: mpsc::Sender<LocalUpdate>,
     shutdown: CancellationToken,
 ) {
-    let (reports_tx, reports_rx) = mpsc::channel(OUTCOMES_MAX);
+    let (reports_tx, reports_rx) = mpsc::channel(OUTCOME_QUEUE_CAPACITY);
     let mut checker = HealthChecker::new(config, probe, reports_tx, updates_tx);
     let _ = shutdown
         .run_until_cancelled(checker.serve(events_rx, reports_rx))
@@ -142,7 +144,7 @@ impl<P: Probe> HealthChecker<P> {
         updates_tx: mpsc::Sender<LocalUpdate>,
     ) -> Self {
         let defaults = check_defaults(&config);
-        let (examined_tx, examined_rx) = mpsc::channel(OUTCOMES_MAX);
+        let (examined_tx, examined_rx) = mpsc::channel(OUTCOME_QUEUE_CAPACITY);
         Self {
             address: OwnAddressState::new(bind_address::is_present(defaults.advertise_ip)),
             nat: NatPorts::new(defaults.advertise_ip, config.host_tx.clone()),
@@ -184,7 +186,7 @@ impl<P: Probe> HealthChecker<P> {
                 },
                 Some(report) = reports_rx.recv() => Vec::from_iter(self.handle_report(report)),
                 Some(examined) = self.examined_rx.recv() => {
-                    self.handle_examination(examined);
+                    self.handle_listen_diagnosis(examined);
                     Vec::new()
                 }
                 Ok(()) = advertise_rx.changed() => self.handle_new_address(),
@@ -227,7 +229,7 @@ impl<P: Probe> HealthChecker<P> {
         let instances: Vec<Instance> = self.inventory.instances().cloned().collect();
         let mut updates = Vec::new();
         for instance in instances {
-            updates.extend(self.monitor(instance, None));
+            updates.extend(self.start_monitoring(instance, None));
         }
         updates
     }
@@ -238,14 +240,14 @@ impl<P: Probe> HealthChecker<P> {
                 instance,
                 predecessor,
             } => {
-                self.nat.add(&instance, &self.defaults);
-                self.monitor(instance, predecessor.as_deref())
+                self.nat.add_instance(&instance, &self.defaults);
+                self.start_monitoring(instance, predecessor.as_deref())
             }
             InventoryChange::Gone { id } => {
                 let gone = self.monitored.remove(&id)?;
                 self.damped_until.remove(&id);
-                self.nat.release(&id, &[]);
-                set_failing(&self.config.host_tx, &id, None);
+                self.nat.release_instance(&id, &[]);
+                update_failing_targets(&self.config.host_tx, &id, None);
                 self.config.status_tx.send_modify(|checks| {
                     checks.by_instance.remove(&id);
                 });
@@ -294,7 +296,7 @@ impl<P: Probe> HealthChecker<P> {
                     return None;
                 }
                 monitored.refusing_ports = Some(ports);
-                Some(monitored.update())
+                Some(monitored.to_local_update())
             }
         }
     }
@@ -306,8 +308,8 @@ impl<P: Probe> HealthChecker<P> {
             .get_mut(&outcome.id)
             .filter(|monitored| monitored.generation == outcome.generation)?;
         if outcome.has_fallen_back {
-            monitored.plan.fall_back();
-            monitored.state.restart();
+            monitored.plan.fall_back_to_tcp();
+            monitored.state.reset_streak();
             self.config.status_tx.send_modify(|checks| {
                 checks
                     .by_instance
@@ -320,7 +322,7 @@ impl<P: Probe> HealthChecker<P> {
             && reason.is_fd_shortage()
         {
             if self.shortage.record_failure(now.into_std()) {
-                self.shortage_reporter.set([shortage_problem(reason)]);
+                self.shortage_reporter.set([fd_shortage_problem(reason)]);
             }
             return None;
         }
@@ -328,7 +330,7 @@ impl<P: Probe> HealthChecker<P> {
             self.shortage_reporter.set(None);
         }
         // Never ignore the failure of a constant check, as it does not run again.
-        let has_failed = outcome.result.is_err() && !monitored.plan.check.is_constant();
+        let has_failed = outcome.result.is_err() && !monitored.plan.check.has_constant_result();
         let is_present = || bind_address::is_present(self.defaults.advertise_ip);
         if self
             .address
@@ -343,17 +345,19 @@ impl<P: Probe> HealthChecker<P> {
         }
         let was_damped = monitored.state.damped_until().is_some();
         let healthy = outcome.result.is_ok();
-        let is_news = monitored.state.record(healthy, &monitored.plan.policy, now);
+        let is_news = monitored
+            .state
+            .record_result(healthy, &monitored.plan.policy, now);
         let is_damped = monitored.state.damped_until().is_some();
         if monitored.has_dns_names {
             let is_failing = !healthy && monitored.state.status == Status::Unhealthy;
-            set_failing(
+            update_failing_targets(
                 &self.config.host_tx,
                 &outcome.id,
                 is_failing.then_some(&monitored.service),
             );
         }
-        let evidence = evidence(&outcome, &monitored.plan, now);
+        let evidence = build_evidence(&outcome, &monitored.plan, now);
         let before = monitored.last.replace(evidence.clone());
         let has_findings = monitored.record_findings(&outcome.result);
         // Tell the catalog writer about damping even if the status is unchanged: a damped instance
@@ -366,7 +370,7 @@ impl<P: Probe> HealthChecker<P> {
         if has_start_ended {
             monitored.starting_until = None;
         }
-        if healthy && monitored.plan.check.connects() {
+        if healthy && monitored.plan.check.needs_connection() {
             // The container accepts connections, so there is no refusal to explain.
             monitored.examination = None;
             monitored.fault = None;
@@ -382,7 +386,7 @@ impl<P: Probe> HealthChecker<P> {
                 result = evidence.summary,
                 "new result of a check"
             );
-            monitored.report();
+            monitored.report_problems();
         }
         self.config.status_tx.send_modify(|checks| {
             let id = &outcome.id;
@@ -396,17 +400,17 @@ impl<P: Probe> HealthChecker<P> {
             Some(until) => self.damped_until.insert(outcome.id, until),
             None => self.damped_until.remove(&outcome.id),
         };
-        has_changed.then(|| monitored.update())
+        has_changed.then(|| monitored.to_local_update())
     }
 
-    fn handle_examination(&mut self, examined: ExaminationResult) {
+    fn handle_listen_diagnosis(&mut self, examined: ExaminationResult) {
         if let Some(monitored) = self.monitored.get_mut(&examined.id)
             && monitored.generation == examined.generation
             && monitored.examination.is_some()
             && monitored.fault != examined.fault
         {
             monitored.fault = examined.fault;
-            monitored.report();
+            monitored.report_problems();
         }
     }
 
@@ -419,8 +423,8 @@ impl<P: Probe> HealthChecker<P> {
             };
             let has_changed = monitored.state.update_status(now);
             if has_changed {
-                monitored.report();
-                updates.push(monitored.update());
+                monitored.report_problems();
+                updates.push(monitored.to_local_update());
             }
             let (status, damped) = (monitored.state.status, monitored.damping_status(now));
             self.config
@@ -432,14 +436,14 @@ impl<P: Probe> HealthChecker<P> {
 }
 
 /// Status that `/api/v2/local` will show for an instance when it is discovered. Runs no check.
-pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
+pub fn preview_check_status(config: &HealthConfig, instance: &Instance) -> CheckStatus {
     let monitored = MonitoredInstance {
         service: instance.service.clone(),
         is_leaving: instance.is_leaving,
         is_unlabelled: instance.is_unlabelled,
         container_names: instance.container_names(),
         has_dns_names: instance.written_ports.is_some(),
-        plan: check::plan(instance, &check_defaults(config)),
+        plan: check::build_plan(instance, &check_defaults(config)),
         state: CheckState::new(),
         guidance: TroubleshootingHints::default(),
         reporter: Reporter::default(),
@@ -450,7 +454,7 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
         examination: None,
         generation: 0,
         last: None,
-        findings: Findings::default(),
+        findings: CheckFindings::default(),
         task: None,
     };
     monitored.status()
@@ -458,7 +462,7 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
 
 /// Updates [`LocalHost::failing_targets`]. The static file source reads it to fail over to another
 /// address of a DNS name.
-fn set_failing(host_tx: &watch::Sender<LocalHost>, id: &str, failed: Option<&Service>) {
+fn update_failing_targets(host_tx: &watch::Sender<LocalHost>, id: &str, failed: Option<&Service>) {
     let addresses = failed
         .map(|service| Vec::from_iter(service.port_list().iter().filter_map(Service::address_of)));
     host_tx.send_if_modified(|host| {
@@ -470,7 +474,7 @@ fn set_failing(host_tx: &watch::Sender<LocalHost>, id: &str, failed: Option<&Ser
     });
 }
 
-fn shortage_problem(reason: &ProbeFailure) -> Problem {
+fn fd_shortage_problem(reason: &ProbeFailure) -> Problem {
     let summary = "no file descriptor is free for health checks: instances keep their status";
     let remedy = "raise the agent's limit of open files (LimitNOFILE=, docker run --ulimit nofile=), and restart the agent";
     Problem::warning("check", summary)
@@ -490,7 +494,7 @@ fn check_defaults(config: &HealthConfig) -> CheckDefaults {
 }
 
 impl MonitoredInstance {
-    fn update(&self) -> LocalUpdate {
+    fn to_local_update(&self) -> LocalUpdate {
         if let Some(crash) = self.plan.crash() {
             return LocalUpdate::Crashed {
                 service: Service {
@@ -516,7 +520,7 @@ impl MonitoredInstance {
         };
         service
             .traits
-            .set_refusing(self.refusing_ports.as_deref().unwrap_or_default());
+            .set_refusing_ports(self.refusing_ports.as_deref().unwrap_or_default());
         // An instance whose Docker health check is not passing may still get traffic as a fallback,
         // but only if it is not leaving and its ports have been tested.
         let lacks_pass =
@@ -535,13 +539,13 @@ impl MonitoredInstance {
     /// Stores the findings of a result; returns `false` if nothing changed.
     fn record_findings(&mut self, result: &Result<ProbeSuccess, ProbeFailure>) -> bool {
         let findings = match result {
-            Ok(success) => Findings {
+            Ok(success) => CheckFindings {
                 notice: success.notice.clone(),
-                ..Findings::default()
+                ..CheckFindings::default()
             },
-            Err(failure) => Findings {
+            Err(failure) => CheckFindings {
                 notice: self.findings.notice.clone(),
-                endpoint: failure.endpoint(),
+                endpoint: failure.failed_endpoint(),
                 has_answered: failure.has_responded(),
             },
         };
@@ -553,7 +557,7 @@ impl MonitoredInstance {
     /// Status of the check, before the next result.
     fn status(&self) -> CheckStatus {
         let policy = &self.plan.policy;
-        let interval = if self.plan.check.is_constant() {
+        let interval = if self.plan.check.has_constant_result() {
             Duration::ZERO
         } else {
             policy.interval
@@ -579,8 +583,8 @@ impl MonitoredInstance {
     fn damping_status(&self, now: Instant) -> Option<Damped> {
         let left = self.state.damped_until()?.saturating_duration_since(now);
         Some(Damped {
-            rule: DAMPING_RULE.to_owned(),
-            until: wall_clock(left),
+            rule: DAMPING_RULE_TEXT.to_owned(),
+            until: rfc3339_from_now(left),
         })
     }
 }

@@ -14,16 +14,16 @@ use super::policy::CheckPolicy;
 
 /// Half-life of the penalty. An instance that keeps failing once per half-life stays just at the
 /// damping threshold.
-const HALF_LIFE: Duration = Duration::from_secs(30);
+const PENALTY_HALF_LIFE: Duration = Duration::from_secs(30);
 /// An instance with more penalty points than this is damped. Turning unhealthy three times, 20 s
 /// apart, is enough.
-const PENALTY_SUPPRESS: f64 = 2.0;
+const PENALTY_SUPPRESS_THRESHOLD: f64 = 2.0;
 /// Damping ends at this number of points.
-const PENALTY_REUSE: f64 = 1.0;
+const PENALTY_REUSE_THRESHOLD: f64 = 1.0;
 /// Maximum number of points, so that damping lasts three half-lives at most.
 const PENALTY_MAX: f64 = 8.0;
 /// The damping rule, as shown to users.
-pub(super) const DAMPING_RULE: &str = "each change from alive to unhealthy adds a point, and points halve \
+pub(super) const DAMPING_RULE_TEXT: &str = "each change from alive to unhealthy adds a point, and points halve \
     every 30 s; above 2 points, an instance stays unhealthy until 1 is left, 90 s at most";
 
 /// Results of one instance, and the status derived from them.
@@ -64,7 +64,7 @@ impl CheckState {
 
     /// Resets the count of consecutive results when the check changes. The status stays until the
     /// new results decide it.
-    pub(super) fn restart(&mut self) {
+    pub(super) fn reset_streak(&mut self) {
         (self.last, self.in_a_row) = (None, 0);
     }
 
@@ -75,7 +75,12 @@ impl CheckState {
     }
 
     /// Adds a result. Returns whether it changed the status.
-    pub(super) fn record(&mut self, healthy: bool, policy: &CheckPolicy, now: Instant) -> bool {
+    pub(super) fn record_result(
+        &mut self,
+        healthy: bool,
+        policy: &CheckPolicy,
+        now: Instant,
+    ) -> bool {
         self.in_a_row = if self.last == Some(healthy) {
             self.in_a_row.saturating_add(1)
         } else {
@@ -94,7 +99,7 @@ impl CheckState {
 
     /// Evaluates the damping again. Returns whether the status changed.
     pub(super) fn update_status(&mut self, now: Instant) -> bool {
-        self.is_damped = self.reuse_at().is_some_and(|release| release > now);
+        self.is_damped = self.damping_ends_at().is_some_and(|release| release > now);
         let status = match self.is_healthy {
             None => self.status,
             Some(true) if !self.is_damped => Status::Alive,
@@ -106,23 +111,23 @@ impl CheckState {
     /// End of the damping of an instance that works; `None` if it is not damped.
     pub(super) fn damped_until(&self) -> Option<Instant> {
         let is_held = self.is_healthy == Some(true) && self.status != Status::Alive;
-        self.reuse_at().filter(|_| is_held)
+        self.damping_ends_at().filter(|_| is_held)
     }
 
     fn add_penalty(&mut self, now: Instant) {
         let age = self.penalty_at.map_or(Duration::ZERO, |then| now - then);
-        let left = self.penalty * (-age.div_duration_f64(HALF_LIFE)).exp2();
+        let left = self.penalty * (-age.div_duration_f64(PENALTY_HALF_LIFE)).exp2();
         self.penalty = (left + 1.0).min(PENALTY_MAX);
         self.penalty_at = Some(now);
-        self.is_damped |= self.penalty > PENALTY_SUPPRESS;
+        self.is_damped |= self.penalty > PENALTY_SUPPRESS_THRESHOLD;
     }
 
     /// Time at which few enough points are left to end the damping; `None` if the instance is not
     /// damped.
-    fn reuse_at(&self) -> Option<Instant> {
-        let half_lives = (self.penalty / PENALTY_REUSE).log2().max(0.0);
+    fn damping_ends_at(&self) -> Option<Instant> {
+        let half_lives = (self.penalty / PENALTY_REUSE_THRESHOLD).log2().max(0.0);
         let penalty_at = self.penalty_at.filter(|_| self.is_damped)?;
-        Some(penalty_at + HALF_LIFE.mul_f64(half_lives))
+        Some(penalty_at + PENALTY_HALF_LIFE.mul_f64(half_lives))
     }
 }
 
@@ -147,7 +152,7 @@ mod tests {
         for result in results.chars() {
             now += step;
             let before = state.status;
-            let news = state.record(result == '+', &policy, now);
+            let news = state.record_result(result == '+', &policy, now);
             assert_eq!(news, before != state.status);
             statuses.push(match state.status {
                 Status::Alive => 'A',
@@ -187,7 +192,7 @@ mod tests {
         assert_eq!(statuses, "AUAUAUUU");
         // 1, then 1 + 2^-0.2, then 1 + 2^-0.2 + 2^-0.4 points at the third fall, 6 s ago.
         let penalty: f64 = 1.0 + 2.0_f64.powf(-0.2) + 2.0_f64.powf(-0.4);
-        let until = now - Duration::from_secs(6) + HALF_LIFE.mul_f64(penalty.log2());
+        let until = now - Duration::from_secs(6) + PENALTY_HALF_LIFE.mul_f64(penalty.log2());
         let actual = state.damped_until().unwrap();
         assert!(actual.max(until) - actual.min(until) < Duration::from_millis(1));
     }
@@ -200,7 +205,7 @@ mod tests {
         assert!(state.update_status(until));
         assert_eq!((state.status, state.damped_until()), (Status::Alive, None));
         // Damping never delays a fall.
-        assert!(state.record(false, &policy(1, 1), until));
+        assert!(state.record_result(false, &policy(1, 1), until));
         assert_eq!(state.status, Status::Unhealthy);
     }
 
@@ -210,7 +215,7 @@ mod tests {
         assert_eq!((statuses.as_str(), state.damped_until()), ("AUAUAUU", None));
         let later = now + Duration::from_secs(600);
         assert!(!state.update_status(later));
-        assert!(state.record(true, &policy(1, 1), later));
+        assert!(state.record_result(true, &policy(1, 1), later));
         assert_eq!(state.status, Status::Alive);
     }
 
@@ -221,7 +226,7 @@ mod tests {
         assert_eq!(statuses[..6], *"AUAUAU");
         assert!(!statuses[6..].contains('A'));
         let mut state = state;
-        state.record(true, &policy(1, 1), now);
+        state.record_result(true, &policy(1, 1), now);
         let delay = state.damped_until().unwrap() - now;
         assert!(delay > Duration::from_secs(89) && delay <= Duration::from_secs(90));
     }
@@ -229,8 +234,8 @@ mod tests {
     #[test]
     fn restart_resets_the_count() {
         let (_, mut state, now) = play(policy(1, 2), Duration::from_secs(3), "+-");
-        state.restart();
-        assert!(!state.record(false, &policy(1, 2), now));
-        assert!(state.record(false, &policy(1, 2), now));
+        state.reset_streak();
+        assert!(!state.record_result(false, &policy(1, 2), now));
+        assert!(state.record_result(false, &policy(1, 2), now));
     }
 }

@@ -24,7 +24,7 @@ use net::{
 /// Maximum length of a response, in bytes; a valid one has seven.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024;
 /// Maximum size of the headers or trailers, in bytes.
-const HEAD_BYTES_MAX: u32 = 16 * 1024;
+const HEADER_BYTES_MAX: u32 = 16 * 1024;
 /// Maximum length of an error message that is kept, in characters.
 const MESSAGE_CHARS_MAX: usize = 256;
 
@@ -74,13 +74,13 @@ pub(super) async fn check_serving(
         let stream = dialer
             .start_tls(stream, host, AlpnProtocol::Http2, deadline)
             .await?;
-        call(Box::new(stream), target, deadline).await
+        call_health_check(Box::new(stream), target, deadline).await
     } else {
-        call(Box::new(stream), target, deadline).await
+        call_health_check(Box::new(stream), target, deadline).await
     }
 }
 
-async fn call(
+async fn call_health_check(
     stream: Box<dyn Stream>,
     target: &GrpcTarget,
     deadline: Deadline,
@@ -89,7 +89,7 @@ async fn call(
         reason: format_error_chain(&error),
     };
     let handshake = http2::Builder::new(TokioExecutor::new())
-        .max_header_list_size(HEAD_BYTES_MAX)
+        .max_header_list_size(HEADER_BYTES_MAX)
         .handshake(TokioIo::new(stream));
     let (mut sender, connection) = deadline
         .within("opening HTTP/2", handshake)
@@ -99,7 +99,7 @@ async fn call(
     let _connection = AbortOnDropHandle::new(sys::task::spawn(async move {
         let _ = connection.await;
     }));
-    let request = request(target)?;
+    let request = build_request(target)?;
     let waiting = "waiting for the answer";
     let response = deadline
         .within(waiting, sender.send_request(request))
@@ -117,7 +117,7 @@ async fn call(
         return Err(GrpcError::Answer { reason });
     }
     let (message, trailers) = deadline
-        .within(waiting, read(response.into_body()))
+        .within(waiting, read_response(response.into_body()))
         .await??;
     match status_of(&trailers) {
         Some(status) => status?,
@@ -132,7 +132,7 @@ async fn call(
     }
 }
 
-fn request(target: &GrpcTarget) -> Result<Request<Full<Bytes>>, GrpcError> {
+fn build_request(target: &GrpcTarget) -> Result<Request<Full<Bytes>>, GrpcError> {
     let scheme = if target.encrypted { "https" } else { "http" };
     let uri = format!(
         "{scheme}://{}/grpc.health.v1.Health/Check",
@@ -172,7 +172,7 @@ fn put_varint(to: &mut BytesMut, mut number: usize) {
 }
 
 /// Reads the whole response, up to a limit, and its trailers.
-async fn read(mut body: Incoming) -> Result<(Bytes, HeaderMap), GrpcError> {
+async fn read_response(mut body: Incoming) -> Result<(Bytes, HeaderMap), GrpcError> {
     let broken = |reason: String| GrpcError::Answer { reason };
     let (mut message, mut trailers) = (BytesMut::new(), HeaderMap::new());
     while let Some(frame) = body.frame().await {
@@ -237,7 +237,8 @@ fn serving_status(framed: &[u8]) -> Result<&'static str, GrpcError> {
     if usize::try_from(length) != Ok(message.len()) {
         return Err(broken("it is not exactly one gRPC message"));
     }
-    let status = enum_field(message).ok_or_else(|| broken("it is not a HealthCheckResponse"))?;
+    let status =
+        decode_status_field(message).ok_or_else(|| broken("it is not a HealthCheckResponse"))?;
     Ok(match status {
         0 => "UNKNOWN",
         1 => "SERVING",
@@ -248,7 +249,7 @@ fn serving_status(framed: &[u8]) -> Result<&'static str, GrpcError> {
 }
 
 /// The last varint of field 1, 0 when there is none; other fields are skipped as protobuf requires.
-fn enum_field(mut message: &[u8]) -> Option<u64> {
+fn decode_status_field(mut message: &[u8]) -> Option<u64> {
     let mut status = 0;
     while !message.is_empty() {
         let key = read_varint(&mut message)?;

@@ -116,7 +116,7 @@ impl Inventory {
             .map(|(id, _)| id.clone())
             .collect();
         let mut predecessors = match source {
-            SourceName::Static => self.predecessors(&complete, &gone),
+            SourceName::Static => self.find_predecessors(&complete, &gone),
             // A container or pod with a new ID is a different process, so it has no predecessor.
             _ => BTreeMap::new(),
         };
@@ -136,7 +136,7 @@ impl Inventory {
     /// Maps the ID of each new static instance to the `gone` instance that it replaces. Editing an
     /// entry of the static file changes its ID, although the service keeps running. A shared port
     /// is stronger evidence than a name, which several entries may have.
-    fn predecessors(
+    fn find_predecessors(
         &self,
         complete: &BTreeMap<String, Instance>,
         gone: &[String],

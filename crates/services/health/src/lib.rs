@@ -44,7 +44,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::probe::Prober;
 pub use self::status::{CheckEvidence, CheckResults, CheckStatus, Checks, Damped};
-pub use self::{check::check_diagnostics, engine::preview};
+pub use self::{check::check_diagnostics, engine::preview_check_status};
 use discovery::{Listeners, SourceEvent, SourceName};
 use net::connector::Dialer;
 use sys::subprocess::reaper::ProcessReaper;

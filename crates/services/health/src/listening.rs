@@ -28,7 +28,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// Connect timeout. Over a local Docker bridge, connecting takes microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of ports that are examined, and of other ports in a message.
-const PORTS_MAX: usize = 8;
+const EXAMINED_PORTS_MAX: usize = 8;
 
 /// A container with offered TCP ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl ExaminedContainer {
         let ip = *addresses.min_by_key(|ip| ip.is_ipv6())?;
         let ports = instance.service.port_list().iter();
         let ports = ports
-            .filter(|port| port.is_offered() && port.protocol() == Some(Protocol::Tcp))
+            .filter(|port| port.is_routable() && port.protocol() == Some(Protocol::Tcp))
             .map(|port| container_port(instance, port));
         let ports: Vec<u16> = ports.collect();
 
@@ -103,12 +103,16 @@ impl ExaminedContainer {
     }
 
     /// Examines the container until all its ports are open.
-    pub(super) async fn watch(self, generation: u64, examined_tx: mpsc::Sender<ExaminationResult>) {
+    pub(super) async fn examine_until_open(
+        self,
+        generation: u64,
+        examined_tx: mpsc::Sender<ExaminationResult>,
+    ) {
         let mut pauses = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut process = None;
         loop {
             sleep(pauses.next_delay()).await;
-            let state = self.examine(&mut process).await;
+            let state = self.examine_ports(&mut process).await;
             let is_settled = state == PortState::Settled;
             let fault = match state {
                 PortState::Faulty(fault) => Some(fault),
@@ -127,8 +131,8 @@ impl ExaminedContainer {
 
     /// Returns the state of the first port that is not open. `process` caches one of the
     /// container's processes between calls.
-    async fn examine(&self, process: &mut Option<ContainerProcess>) -> PortState {
-        for port in self.ports.iter().take(PORTS_MAX) {
+    async fn examine_ports(&self, process: &mut Option<ContainerProcess>) -> PortState {
+        for port in self.ports.iter().take(EXAMINED_PORTS_MAX) {
             let endpoint = SocketAddr::new(self.ip, *port);
             let is_refused = match timeout(CONNECT_TIMEOUT, half_open::probe(endpoint)).await {
                 Ok(Ok(())) => continue,
@@ -200,7 +204,7 @@ fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortStat
     let mut others: Vec<String> = others.map(|other| other.port().to_string()).collect();
     others.sort_unstable();
     others.dedup();
-    others.truncate(PORTS_MAX);
+    others.truncate(EXAMINED_PORTS_MAX);
     let Some(other) = others.first() else {
         return PortState::NotListening;
     };

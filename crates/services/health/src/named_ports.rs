@@ -18,9 +18,9 @@ use crate::{
 
 /// Maximum number of ports to test, since all of them may be listed in the record. Further ports
 /// count as open.
-const PORTS_MAX: usize = 32;
+const TESTED_PORTS_MAX: usize = 32;
 /// Total timeout for testing all ports. Over a local Docker bridge, connecting takes microseconds.
-const TIMEOUT: Duration = Duration::from_millis(500);
+const PORT_TESTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct NamedPorts {
@@ -33,13 +33,14 @@ pub(super) struct NamedPorts {
 impl NamedPorts {
     pub(super) fn from_service(service: &Service) -> Self {
         let ports = service.port_list().iter();
-        let named = ports.filter(|port| port.is_named() && port.protocol() == Some(Protocol::Tcp));
+        let named =
+            ports.filter(|port| port.is_routed_by_name() && port.protocol() == Some(Protocol::Tcp));
         let addresses = named.map(|port| Address {
             host: port.ip.clone(),
             port: port.port,
         });
         Self {
-            pending: addresses.take(PORTS_MAX).collect(),
+            pending: addresses.take(TESTED_PORTS_MAX).collect(),
             // Instances outside projects have nothing to report.
             refusing: (!service.traits.is_in_project()).then(Vec::new),
         }
@@ -51,8 +52,8 @@ impl NamedPorts {
 
     /// Tests the ports that are not open yet. Returns those that refuse connections, if that list
     /// has changed.
-    pub(super) async fn test(&mut self, probe: &mut impl Probe) -> Option<Vec<u16>> {
-        let deadline = Instant::now() + TIMEOUT;
+    pub(super) async fn test_pending_ports(&mut self, probe: &mut impl Probe) -> Option<Vec<u16>> {
+        let deadline = Instant::now() + PORT_TESTS_TIMEOUT;
         let mut refusing = Vec::new();
         for address in std::mem::take(&mut self.pending) {
             let check = Check::Tcp {

@@ -37,9 +37,9 @@ use crate::check::{self, Check, CheckDefaults, CheckPlan};
 
 /// Timeout for a port that has never responded. It is short because the first check waits for it,
 /// and the router is only milliseconds away.
-const FIRST_TIMEOUT: Duration = Duration::from_millis(250);
+const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout of later tests, long enough for Linux to retransmit a lost SYN after 1 s.
-const TIMEOUT: Duration = Duration::from_millis(1500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Backoff between the tests of a port. It starts short, since a new server is about to listen.
 const TEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
 
@@ -64,7 +64,7 @@ enum NatPath {
 
 /// Result of a connection to the advertised address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reply {
+enum ConnectOutcome {
     None,
     FromHere,
     FromElsewhere,
@@ -72,10 +72,15 @@ enum Reply {
 
 impl NatPath {
     /// Returns the state after a test. `listener` is the local address on which a process listens.
-    fn next(self, protocol: Protocol, listener: Option<IpAddr>, reply: Reply) -> Self {
+    fn after_test(
+        self,
+        protocol: Protocol,
+        listener: Option<IpAddr>,
+        reply: ConnectOutcome,
+    ) -> Self {
         match (protocol, listener, reply) {
-            (.., Reply::FromElsewhere) => Self::Forwarded,
-            (Protocol::Tcp, _, Reply::FromHere) => Self::Hairpin,
+            (.., ConnectOutcome::FromElsewhere) => Self::Forwarded,
+            (Protocol::Tcp, _, ConnectOutcome::FromHere) => Self::Hairpin,
             (_, Some(ip), _) => Self::Local(ip),
             // A TCP server that restarts keeps its route. A UDP socket may just have been a
             // client's.
@@ -116,13 +121,13 @@ impl NatPorts {
     }
 
     /// Tests the ports of an instance, of its check and of its listener from now on.
-    pub(super) fn add(&mut self, instance: &Instance, defaults: &CheckDefaults) {
+    pub(super) fn add_instance(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         let Some(public) = self.public else { return };
         let mut ports = self.offered_ports(instance);
-        ports.extend(self.checked_ports(instance, &check::plan(instance, defaults).check));
+        ports.extend(self.checked_ports(instance, &check::build_plan(instance, defaults).check));
         ports.extend(self.listener_port(instance));
         ports.retain(|port| !self.may_be_agent_socket(*port, &instance.service));
-        self.release(&instance.service.id, &ports);
+        self.release_instance(&instance.service.id, &ports);
         for port in ports {
             let test = self.tests.entry(port).or_insert_with(|| {
                 self.paths_tx.send_if_modified(|ways| {
@@ -147,7 +152,7 @@ impl NatPorts {
     }
 
     /// Ends the tests that only this instance needs, except for those of the `kept` ports.
-    pub(super) fn release(&mut self, id: &str, kept: &[PortKey]) {
+    pub(super) fn release_instance(&mut self, id: &str, kept: &[PortKey]) {
         for (port, test) in &mut self.tests {
             if !kept.contains(port) {
                 test.users.remove(id);
@@ -176,8 +181,8 @@ impl NatPorts {
     }
 
     /// Builds an instance's check plan, using the local address for ports that are reached locally.
-    pub(super) fn plan(&self, instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
-        let mut plan = check::plan(instance, defaults);
+    pub(super) fn plan_check(&self, instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
+        let mut plan = check::build_plan(instance, defaults);
         let checked = self.checked_ports(instance, &plan.check);
         if let Some(ip) = checked.iter().find_map(|port| self.local_ip(*port)) {
             let (mut instance, mut defaults) = (instance.clone(), defaults.clone());
@@ -186,7 +191,7 @@ impl NatPorts {
                 port.ip = ip.to_string();
             }
             defaults.advertise_ip = ip;
-            plan = check::plan(&instance, &defaults);
+            plan = check::build_plan(&instance, &defaults);
         }
         let mut ports = checked.into_iter().chain(self.offered_ports(instance));
         plan.is_deferred = ports.any(|port| self.path(port) == Some(NatPath::Untested));
@@ -194,7 +199,7 @@ impl NatPorts {
     }
 
     /// Returns the URL at which this host reaches the listener of an instance.
-    pub(super) fn listener(&self, instance: &Instance) -> Option<String> {
+    pub(super) fn local_listener_url(&self, instance: &Instance) -> Option<String> {
         let port = self.listener_port(instance);
         let local =
             port.and_then(|port| Some(listener_url(&self.local_ip(port)?.to_string(), port.1)));
@@ -225,7 +230,7 @@ impl NatPorts {
 
     fn offered_ports(&self, instance: &Instance) -> Vec<PortKey> {
         let ports = instance.service.public_ports();
-        let ports = ports.filter(|port| port.is_offered() && self.is_public(&port.ip));
+        let ports = ports.filter(|port| port.is_routable() && self.is_advertised_ip(&port.ip));
         Vec::from_iter(ports.filter_map(|port| Some((port.protocol()?, port.port))))
     }
 
@@ -246,11 +251,11 @@ impl NatPorts {
     }
 
     fn port_of(&self, address: &Address) -> Option<PortKey> {
-        self.is_public(&address.host)
+        self.is_advertised_ip(&address.host)
             .then_some((Protocol::Tcp, address.port))
     }
 
-    fn is_public(&self, ip: &str) -> bool {
+    fn is_advertised_ip(&self, ip: &str) -> bool {
         self.public.is_some_and(|public| ip.parse() == Ok(public))
     }
 
@@ -277,9 +282,9 @@ impl PortTester {
         let (mut way, mut pauses) = (NatPath::Untested, TEST_BACKOFF);
         let port = (self.protocol, self.public.port());
         while way != NatPath::Forwarded {
-            let next = self.test(way).await;
+            let next = self.test_path(way).await;
             if next != way {
-                self.log(way, next);
+                self.log_path_change(way, next);
                 way = next;
                 pauses.reset();
                 ways_tx.send_modify(|ways| {
@@ -290,49 +295,49 @@ impl PortTester {
         }
     }
 
-    async fn test(&self, way: NatPath) -> NatPath {
-        if !matches!(way, NatPath::Local(_)) && self.listener().await.is_none() {
-            return way.next(self.protocol, None, Reply::None);
+    async fn test_path(&self, way: NatPath) -> NatPath {
+        if !matches!(way, NatPath::Local(_)) && self.find_listening_ip().await.is_none() {
+            return way.after_test(self.protocol, None, ConnectOutcome::None);
         }
         let limit = match way {
-            NatPath::Untested | NatPath::Unlistened => FIRST_TIMEOUT,
-            _ => TIMEOUT,
+            NatPath::Untested | NatPath::Unlistened => FIRST_CONNECT_TIMEOUT,
+            _ => CONNECT_TIMEOUT,
         };
-        let reply = match timeout(limit, self.reply(way)).await {
+        let reply = match timeout(limit, self.connect_to_advertised(way)).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(error)) if is_exhaustion(&error) && way != NatPath::Untested => return way,
-            Ok(Err(_)) | Err(_) => Reply::None,
+            Ok(Err(_)) | Err(_) => ConnectOutcome::None,
         };
         // Look for the listener again: the server may have exited, which would explain a missing
         // reply.
-        way.next(self.protocol, self.listener().await, reply)
+        way.after_test(self.protocol, self.find_listening_ip().await, reply)
     }
 
     /// Returns this host's address on the interface towards the router, if a process listens on the
     /// port there.
-    async fn listener(&self) -> Option<IpAddr> {
+    async fn find_listening_ip(&self) -> Option<IpAddr> {
         let ip = source_towards(self.public.ip()).filter(|ip| *ip != self.public.ip())?;
         let listens = hairpin::is_listening(self.protocol, SocketAddr::new(ip, self.public.port()));
-        (timeout(FIRST_TIMEOUT, listens).await == Ok(true)).then_some(ip)
+        (timeout(FIRST_CONNECT_TIMEOUT, listens).await == Ok(true)).then_some(ip)
     }
 
-    async fn reply(&self, way: NatPath) -> std::io::Result<Reply> {
+    async fn connect_to_advertised(&self, way: NatPath) -> std::io::Result<ConnectOutcome> {
         // Detecting a hairpin makes the kernel scan all its connections, so only do that once.
         if way == NatPath::Hairpin {
             return half_open::probe(self.public)
                 .await
-                .map(|()| Reply::FromHere);
+                .map(|()| ConnectOutcome::FromHere);
         }
         let returns = hairpin::is_hairpinned(self.public).await?;
         Ok(
             match returns || self.container.is_some_and(hairpin::is_on_own_bridge) {
-                true => Reply::FromHere,
-                false => Reply::FromElsewhere,
+                true => ConnectOutcome::FromHere,
+                false => ConnectOutcome::FromElsewhere,
             },
         )
     }
 
-    fn log(&self, before: NatPath, after: NatPath) {
+    fn log_path_change(&self, before: NatPath, after: NatPath) {
         let (port, protocol) = (self.public, self.protocol.as_str());
         match (before, after) {
             (_, NatPath::Local(at)) => info!(%port, protocol, %at, "reaching an own port locally"),
@@ -356,19 +361,31 @@ mod tests {
         use {NatPath::*, Protocol::*};
         let (here, local) = (Some(LOCAL), Local(LOCAL));
         for (before, protocol, listener, reply, after) in [
-            (Untested, Tcp, None, Reply::None, Unlistened),
-            (Untested, Tcp, here, Reply::None, local),
-            (Untested, Tcp, here, Reply::FromElsewhere, Forwarded),
-            (Hairpin, Tcp, here, Reply::None, local),
-            (Hairpin, Tcp, None, Reply::None, Hairpin),
-            (local, Tcp, None, Reply::None, local),
-            (local, Tcp, here, Reply::FromHere, Hairpin),
-            (local, Tcp, None, Reply::FromElsewhere, Forwarded),
-            (Untested, Udp, here, Reply::FromHere, local),
-            (Untested, Udp, here, Reply::FromElsewhere, Forwarded),
-            (local, Udp, None, Reply::None, Unlistened),
+            (Untested, Tcp, None, ConnectOutcome::None, Unlistened),
+            (Untested, Tcp, here, ConnectOutcome::None, local),
+            (
+                Untested,
+                Tcp,
+                here,
+                ConnectOutcome::FromElsewhere,
+                Forwarded,
+            ),
+            (Hairpin, Tcp, here, ConnectOutcome::None, local),
+            (Hairpin, Tcp, None, ConnectOutcome::None, Hairpin),
+            (local, Tcp, None, ConnectOutcome::None, local),
+            (local, Tcp, here, ConnectOutcome::FromHere, Hairpin),
+            (local, Tcp, None, ConnectOutcome::FromElsewhere, Forwarded),
+            (Untested, Udp, here, ConnectOutcome::FromHere, local),
+            (
+                Untested,
+                Udp,
+                here,
+                ConnectOutcome::FromElsewhere,
+                Forwarded,
+            ),
+            (local, Udp, None, ConnectOutcome::None, Unlistened),
         ] {
-            let next = before.next(protocol, listener, reply);
+            let next = before.after_test(protocol, listener, reply);
             assert_eq!(
                 next, after,
                 "{before:?} {protocol:?} {listener:?} {reply:?}"
@@ -388,8 +405,13 @@ mod tests {
         ];
         let ways = ways.map(|(port, way)| ((Protocol::Tcp, port), way));
         nat.paths_tx.send_replace(ways.into());
-        let defaults =
-            CheckDefaults::new(public, [192, 168, 168, 168].into(), "/", TIMEOUT, TIMEOUT);
+        let defaults = CheckDefaults::new(
+            public,
+            [192, 168, 168, 168].into(),
+            "/",
+            CONNECT_TIMEOUT,
+            CONNECT_TIMEOUT,
+        );
         for (kind, args, check, is_deferred) in [
             ("", "", "http://10.9.0.5:32768/", false),
             ("Tcp", "{{ host }}:{{ tcp 8080 }}", "10.9.0.5:32768", false),
@@ -402,7 +424,7 @@ mod tests {
             ),
             ("Tcp", "{{ host }}:82", "10.0.0.1:82", true),
         ] {
-            let plan = nat.plan(&instance("a", Some(kind), Some(args)), &defaults);
+            let plan = nat.plan_check(&instance("a", Some(kind), Some(args)), &defaults);
             assert_eq!(
                 (&*plan.check.to_string(), plan.is_deferred),
                 (check, is_deferred)

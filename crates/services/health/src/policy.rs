@@ -7,10 +7,10 @@ use discovery::{CheckSpec, Diagnostic};
 use sys::text::values::{format_duration, parse_duration};
 
 /// Each setting's label, and its description for messages.
-pub(super) const INTERVAL: (&str, &str) = ("HealthCheckInterval", "health check interval");
-pub(super) const TIMEOUT: (&str, &str) = ("HealthCheckTimeout", "health check timeout");
-pub(super) const RISE: (&str, &str) = ("HealthCheckRise", "number of successes");
-pub(super) const FALL: (&str, &str) = ("HealthCheckFall", "number of failures");
+pub(super) const INTERVAL_SETTING: (&str, &str) = ("HealthCheckInterval", "health check interval");
+pub(super) const TIMEOUT_SETTING: (&str, &str) = ("HealthCheckTimeout", "health check timeout");
+pub(super) const RISE_SETTING: (&str, &str) = ("HealthCheckRise", "number of successes");
+pub(super) const FALL_SETTING: (&str, &str) = ("HealthCheckFall", "number of failures");
 
 /// Allowed intervals. Shorter ones only cause load, longer ones detect failures too late.
 const INTERVAL_RANGE: RangeInclusive<Duration> =
@@ -19,7 +19,7 @@ const INTERVAL_RANGE: RangeInclusive<Duration> =
 const TIMEOUT_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(300);
 /// Allowed numbers of results in a row.
-const COUNT_RANGE: RangeInclusive<u32> = 1..=100;
+const RISE_FALL_RANGE: RangeInclusive<u32> = 1..=100;
 
 /// Maximum length of an invalid value in a message, in characters.
 const VALUE_CHARS_MAX: usize = 64;
@@ -50,20 +50,25 @@ pub(super) fn from_spec(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, V
         let parse = |text: &str| parse_duration(text).filter(|value| range.contains(value));
         parse_setting(name, text, parse, &expected, &mut bad).unwrap_or(agent)
     };
-    let interval = duration(INTERVAL, &spec.interval, INTERVAL_RANGE, agent.interval);
-    let timeout = duration(TIMEOUT, &spec.timeout, TIMEOUT_RANGE, agent.timeout);
+    let interval = duration(
+        INTERVAL_SETTING,
+        &spec.interval,
+        INTERVAL_RANGE,
+        agent.interval,
+    );
+    let timeout = duration(TIMEOUT_SETTING, &spec.timeout, TIMEOUT_RANGE, agent.timeout);
     let mut count = |name, text: &Option<String>, agent: u32| {
-        let (least, most) = COUNT_RANGE.into_inner();
+        let (least, most) = RISE_FALL_RANGE.into_inner();
         let expected = format!("a whole number from {least} to {most}; using {agent}");
         let parse = |text: &str| {
             text.parse()
                 .ok()
-                .filter(|value| COUNT_RANGE.contains(value))
+                .filter(|value| RISE_FALL_RANGE.contains(value))
         };
         parse_setting(name, text, parse, &expected, &mut bad).unwrap_or(agent)
     };
-    let rise = count(RISE, &spec.rise, agent.rise);
-    let fall = count(FALL, &spec.fall, agent.fall);
+    let rise = count(RISE_SETTING, &spec.rise, agent.rise);
+    let fall = count(FALL_SETTING, &spec.fall, agent.fall);
     (
         CheckPolicy {
             interval,

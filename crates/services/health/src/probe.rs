@@ -151,7 +151,7 @@ impl ProbeFailure {
     }
 
     /// The endpoint that failed, if it is not the one of the check's arguments.
-    pub(super) fn endpoint(&self) -> Option<SocketAddr> {
+    pub(super) fn failed_endpoint(&self) -> Option<SocketAddr> {
         match self {
             Self::NoListener { endpoint, .. } => Some(*endpoint),
             _ => None,
@@ -176,7 +176,7 @@ pub(super) struct Prober {
     dialer: Dialer,
     orphans: ProcessReaper,
     /// Whether the container's IP address is known to lead to a different container on this host,
-    /// as with a remote or rootless daemon; see [`tcp::check_listener`].
+    /// as with a remote or rootless daemon; see [`check_tcp::check_listener`].
     is_foreign: bool,
 }
 
@@ -194,14 +194,15 @@ impl Prober {
 impl Probe for Prober {
     async fn run(&mut self, check: &Check, limit: Duration) -> Result<ProbeSuccess, ProbeFailure> {
         match check {
-            Check::AlwaysSuccessful => Ok(passed("this check always passes", "")),
+            Check::AlwaysSuccessful => Ok(probe_success("this check always passes", "")),
             Check::Crashed(crash) => Err(ProbeFailure::Crashed(crash.clone())),
             Check::Unusable { reason } => Err(ProbeFailure::Unusable {
                 reason: reason.clone(),
             }),
             Check::External { words } => {
-                let output = command::run_unprotected(words, limit, &self.orphans).await?;
-                Ok(passed("exit status 0", &output))
+                let output =
+                    command::run_without_oom_protection(words, limit, &self.orphans).await?;
+                Ok(probe_success("exit status 0", &output))
             }
             Check::HttpGet { url, headers } => self.http_get(url, headers, limit).await,
             Check::Tcp {
@@ -210,15 +211,15 @@ impl Probe for Prober {
                 may_confirm,
             } => {
                 let endpoints = container.as_deref().unwrap_or_default();
-                self.tcp(address, endpoints, *may_confirm, Deadline::after(limit))
+                self.check_tcp(address, endpoints, *may_confirm, Deadline::after(limit))
                     .await
             }
             Check::AnyTcp { first, others } => {
                 let deadline = Deadline::after(limit);
-                let outcome = self.tcp(first, &[], false, deadline).await;
+                let outcome = self.check_tcp(first, &[], false, deadline).await;
                 if outcome.is_err() {
                     for other in others {
-                        if let Ok(success) = self.tcp(other, &[], false, deadline).await {
+                        if let Ok(success) = self.check_tcp(other, &[], false, deadline).await {
                             return Ok(success);
                         }
                     }
@@ -233,18 +234,18 @@ impl Probe for Prober {
                     target: target.to_string(),
                     cause,
                 })?;
-                Ok(passed("SERVING", ""))
+                Ok(probe_success("SERVING", ""))
             }
             Check::Docker { health } if health.healthy == Some(true) => {
                 let summary = "Docker reports that its HEALTHCHECK passes";
-                Ok(passed(summary, &health.output))
+                Ok(probe_success(summary, &health.output))
             }
             Check::Docker { health } => Err(ProbeFailure::Docker {
                 output: health.output.clone(),
             }),
-            Check::Kubernetes { readiness } if readiness.healthy == Some(true) => {
-                Ok(passed("Kubernetes reports that the pod is ready", ""))
-            }
+            Check::Kubernetes { readiness } if readiness.healthy == Some(true) => Ok(
+                probe_success("Kubernetes reports that the pod is ready", ""),
+            ),
             Check::Kubernetes { readiness } => Err(ProbeFailure::Kubernetes {
                 output: readiness.output.clone(),
             }),
@@ -254,7 +255,7 @@ impl Probe for Prober {
 
 impl Prober {
     /// Tests `address`, and the endpoints of the container behind it.
-    async fn tcp(
+    async fn check_tcp(
         &mut self,
         address: &Address,
         endpoints: &[SocketAddr],
@@ -267,7 +268,7 @@ impl Prober {
             cause,
         };
         let published = tested.map_err(fail)?;
-        let mut success = passed("accepts connections", "");
+        let mut success = probe_success("accepts connections", "");
         if endpoints.is_empty() {
             return Ok(success);
         }
@@ -308,7 +309,7 @@ impl Prober {
             false => String::new(),
         };
         if (200..300).contains(&response.status) {
-            return Ok(passed(&format!("status {}", response.status), &body));
+            return Ok(probe_success(&format!("status {}", response.status), &body));
         }
         Err(ProbeFailure::Status {
             url: without_credentials(url),
@@ -318,7 +319,7 @@ impl Prober {
     }
 }
 
-fn passed(summary: &str, output: &str) -> ProbeSuccess {
+fn probe_success(summary: &str, output: &str) -> ProbeSuccess {
     ProbeSuccess {
         summary: summary.to_owned(),
         output: output.to_owned(),

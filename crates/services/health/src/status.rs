@@ -61,16 +61,16 @@ pub struct CheckEvidence {
     /// milliseconds.
     #[serde(
         rename = "age_ms",
-        serialize_with = "age",
-        deserialize_with = "from_age"
+        serialize_with = "serialize_age",
+        deserialize_with = "deserialize_age"
     )]
     #[schemars(with = "u64")]
     pub ended: Instant,
     /// Duration of the check; shown in milliseconds.
     #[serde(
         rename = "duration_ms",
-        serialize_with = "millis",
-        deserialize_with = "from_millis"
+        serialize_with = "serialize_millis",
+        deserialize_with = "deserialize_millis"
     )]
     #[schemars(with = "u64")]
     pub took: Duration,
@@ -103,20 +103,22 @@ pub struct Damped {
     pub until: String,
 }
 
-fn from_age<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Instant, D::Error> {
+fn deserialize_age<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Instant, D::Error> {
     let now = Instant::now();
-    Ok(now.checked_sub(from_millis(deserializer)?).unwrap_or(now))
+    Ok(now
+        .checked_sub(deserialize_millis(deserializer)?)
+        .unwrap_or(now))
 }
 
-fn from_millis<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+fn deserialize_millis<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     u64::deserialize(deserializer).map(Duration::from_millis)
 }
 
-fn age<S: Serializer>(ended: &Instant, serializer: S) -> Result<S::Ok, S::Error> {
-    millis(&ended.elapsed(), serializer)
+fn serialize_age<S: Serializer>(ended: &Instant, serializer: S) -> Result<S::Ok, S::Error> {
+    serialize_millis(&ended.elapsed(), serializer)
 }
 
-fn millis<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_millis<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_u64(whole_millis(*duration))
 }
 
@@ -151,7 +153,7 @@ impl Checks {
     }
 
     /// Counts the checks by kind and status.
-    pub fn counts(&self) -> BTreeMap<(&str, Status), u64> {
+    pub fn count_by_kind_and_status(&self) -> BTreeMap<(&str, Status), u64> {
         let mut counts = BTreeMap::new();
         for check in self.by_instance.values() {
             *counts.entry((&*check.kind, check.status)).or_default() += 1;
@@ -223,7 +225,7 @@ mod tests {
         checks.record_result("b", evidence(false), 1);
         checks.set_status("a", Status::Alive, None);
         assert_eq!(
-            checks.counts(),
+            checks.count_by_kind_and_status(),
             BTreeMap::from([
                 (("Grpc", Status::Unknown), 1),
                 (("Tcp", Status::Alive), 1),

@@ -74,7 +74,7 @@ pub(super) async fn check_listener(
         return Ok(ListenerState::Unreached(reason));
     };
     if let Some(published) = published.filter(|_| !*is_foreign) {
-        *is_foreign = holds_open(published, deadline).await?;
+        *is_foreign = keeps_connection_open(published, deadline).await?;
     }
     Ok(match is_foreign {
         true => ListenerState::Unreached(format!(
@@ -86,7 +86,7 @@ pub(super) async fn check_listener(
 }
 
 /// Whether a server behind the port keeps a connection open or sends something.
-async fn holds_open(published: SocketAddr, deadline: Deadline) -> io::Result<bool> {
+async fn keeps_connection_open(published: SocketAddr, deadline: Deadline) -> io::Result<bool> {
     let until = deadline.at.min(Instant::now() + CLOSE_TIMEOUT);
     let mut stream = match timeout_at(until, TcpStream::connect(published)).await {
         Ok(Ok(stream)) => stream,

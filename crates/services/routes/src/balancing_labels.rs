@@ -4,7 +4,7 @@
 //! `Sticky` and `OnUnhealthy` apply to a service as soon as one of its instances has the label. If
 //! values differ, the oldest instance's wins.
 
-use catalog::{ClaimState, Port, Service, Status, Sticky};
+use catalog::{ClaimState, Port, Service, Status, StickyMode};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -15,7 +15,7 @@ use super::{Endpoint, PortKey, port_ownership::ClaimRank};
 #[serde(default)]
 pub struct Balancing {
     /// The session affinity; `None` if it is not set or does not suit the proxy mode.
-    pub sticky: Option<Sticky>,
+    pub sticky: Option<StickyMode>,
     /// Whether connections are closed once their instance leaves
     /// [`Routes::retained_instances`](super::Routes::retained_instances).
     pub closes: bool,
@@ -58,15 +58,15 @@ impl Balancing {
 
     /// Whether the service may have a primary and backups. A `Balancing` without `Sticky` and
     /// `OnUnhealthy` only exists if some instance is a backup.
-    pub fn has_roles(&self) -> bool {
+    pub fn may_have_backups(&self) -> bool {
         self.closes || self.sticky.is_none() || !self.standby.is_empty()
     }
 
     /// Whether a hash chooses the instance. Weights must then be the same on all hosts.
-    pub(super) fn is_hashed(&self) -> bool {
+    pub(super) fn selects_by_hash(&self) -> bool {
         self.sticky
             .as_ref()
-            .is_some_and(|sticky| *sticky != Sticky::OwnCookie)
+            .is_some_and(|sticky| *sticky != StickyMode::OwnCookie)
     }
 }
 
@@ -101,7 +101,7 @@ fn offered_ports(instance: &Service) -> impl Iterator<Item = PortKey> {
     let ports = instance
         .port_list()
         .iter()
-        .filter(|port| port.is_offered() && port.claim_state != ClaimState::Waiting);
+        .filter(|port| port.is_routable() && port.claim_state != ClaimState::Waiting);
     ports.filter_map(|port: &Port| Some((port.protocol()?, port.service_port)))
 }
 

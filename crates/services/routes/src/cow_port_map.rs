@@ -14,7 +14,7 @@ use std::{
 use catalog::merge_join_by;
 
 /// Number of ports per page. 10,000 consecutive ports fill 157 pages.
-const PAGE_PORTS: u16 = 64;
+const PORTS_PER_PAGE: u16 = 64;
 
 type Page<T> = BTreeMap<u16, Arc<T>>;
 
@@ -35,7 +35,7 @@ type Iter<'a, T> = FlatMap<
 impl<T> PortMap<T> {
     /// Value of a port.
     pub fn get(&self, port: &u16) -> Option<&Arc<T>> {
-        self.pages.get(&(port / PAGE_PORTS))?.get(port)
+        self.pages.get(&(port / PORTS_PER_PAGE))?.get(port)
     }
 
     /// Whether the port has a value.
@@ -70,13 +70,13 @@ impl<T> PortMap<T> {
 
     /// Sets the value of a port. Returns the previous one.
     pub fn insert(&mut self, port: u16, value: Arc<T>) -> Option<Arc<T>> {
-        let page = self.pages.entry(port / PAGE_PORTS).or_default();
+        let page = self.pages.entry(port / PORTS_PER_PAGE).or_default();
         Arc::make_mut(page).insert(port, value)
     }
 
     /// Removes a port. Returns its value.
     pub fn remove(&mut self, port: &u16) -> Option<Arc<T>> {
-        let number = port / PAGE_PORTS;
+        let number = port / PORTS_PER_PAGE;
         let page = self.pages.get_mut(&number)?;
         if !page.contains_key(port) {
             return None;
@@ -190,7 +190,7 @@ mod tests {
 
     /// Ports on both sides of the border between two pages.
     fn steps() -> impl Strategy<Value = Vec<(u16, Option<u8>)>> {
-        let port = (0..3 * PAGE_PORTS).prop_map(|port| port * 7 % (3 * PAGE_PORTS));
+        let port = (0..3 * PORTS_PER_PAGE).prop_map(|port| port * 7 % (3 * PORTS_PER_PAGE));
         proptest::collection::vec((port, proptest::option::of(0..3_u8)), 0..40)
     }
 
@@ -217,7 +217,7 @@ mod tests {
             prop_assert!(map.iter().eq(model.iter()));
             prop_assert!(older.iter().eq(older_model.iter()));
             prop_assert!(map.values().eq(model.values()));
-            for port in 0..3 * PAGE_PORTS {
+            for port in 0..3 * PORTS_PER_PAGE {
                 prop_assert_eq!(map.get(&port), model.get(&port));
                 prop_assert_eq!(map.contains_key(&port), model.contains_key(&port));
             }

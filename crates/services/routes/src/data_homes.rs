@@ -5,13 +5,13 @@ use catalog::{Homes, LocalHost};
 use problem::{Problem, shell_quote};
 use sys::text::format_list_up_to;
 
-use super::{Exclusion, NamedServices, instance_token};
+use super::{NamedServices, RouteExclusion, instance_token};
 
 /// Maximum number of hosts that a problem names.
-const HOSTS_MAX: usize = 4;
+const NAMED_HOSTS_MAX: usize = 4;
 /// The component name of problems that put data at risk. An alert matches the failures with this
 /// name.
-pub const DATA_COMPONENT: &str = "data";
+pub const DATA_PROBLEM_COMPONENT: &str = "data";
 
 /// Returns a token that identifies a service's home (the host that holds its data), stable across
 /// versions. It cannot collide with an instance token, as no instance ID contains the slash of
@@ -22,8 +22,8 @@ pub(super) fn home_token(service: &str, host: &str) -> u64 {
 
 /// Returns the problem of a stateful instance that runs with its own volume on a host other than
 /// `home`, which holds the service's data.
-pub(super) fn second_copy_problem(exclusion: &Exclusion, home: &str) -> Problem {
-    let Exclusion {
+pub(super) fn second_copy_problem(exclusion: &RouteExclusion, home: &str) -> Problem {
+    let RouteExclusion {
         service,
         hostname,
         id,
@@ -31,7 +31,7 @@ pub(super) fn second_copy_problem(exclusion: &Exclusion, home: &str) -> Problem 
     } = exclusion;
     let choose = set_home_command(service, hostname);
     Problem::failed(
-        DATA_COMPONENT,
+        DATA_PROBLEM_COMPONENT,
         format!("a second copy of {service} runs on {hostname}: {id}"),
     )
     .about(service)
@@ -54,7 +54,7 @@ pub(super) fn split_data_problems(services: &NamedServices, host: &LocalHost) ->
             let problem = Problem::warning("compose", format!("{name} stores data on several hosts"))
                 .because(format!(
                     "a copy was started with --force, and connections are balanced across separate volumes on {}",
-                    format_list_up_to(hosts, HOSTS_MAX)
+                    format_list_up_to(hosts, NAMED_HOSTS_MAX)
                 ))
                 .fix(format!(
                     "if each host should keep its own data, set the label SidecarData=false; otherwise run `{}` for the \
@@ -85,7 +85,7 @@ pub fn restore_advice(service: &str) -> String {
 /// Reports that a copy of a stateful service was forced to serve while `home`, the host with its
 /// data, is away. That looks like a restore until `home` returns.
 fn forced_copy_problem(service: &str, copy: &str, home: &str) -> Problem {
-    Problem::warning(DATA_COMPONENT, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
+    Problem::warning(DATA_PROBLEM_COMPONENT, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
         .about(service)
         .because(format!("the copy was started with --force, so connections will be balanced \
                           across both copies when it runs on {home} again"))
@@ -96,9 +96,9 @@ fn forced_copy_problem(service: &str, copy: &str, home: &str) -> Problem {
 fn home_conflict_problems(homes: &Homes) -> Vec<Problem> {
     let conflicts = homes.iter().filter_map(|(service, home)| {
         let (host, rivals) = (home.host()?, home.conflicting_hosts());
-        let rivals = (!rivals.is_empty()).then(|| format_list_up_to(rivals, HOSTS_MAX))?;
+        let rivals = (!rivals.is_empty()).then(|| format_list_up_to(rivals, NAMED_HOSTS_MAX))?;
         let problem = Problem::failed(
-            DATA_COMPONENT,
+            DATA_PROBLEM_COMPONENT,
             format!("{service} stored data on different hosts during a network partition"),
         )
         .about(service)

@@ -6,9 +6,9 @@ use std::{collections::BTreeMap, net::IpAddr};
 use catalog::{Protocol, Service, Snapshot};
 
 use super::{
-    Endpoint, Exclusion, ExclusionReason,
+    Endpoint, ExclusionReason, RouteExclusion,
     balancing_labels::is_standby_instance,
-    instance_address::{is_host_address, is_loopback},
+    instance_address::{is_loopback, is_unicast_address},
 };
 
 /// Returns the sorted UDP ports of alive instances by service, each with its ServicePort or 0.
@@ -16,7 +16,7 @@ use super::{
 /// `excluded` lists as second copies of a stateful service's data are left out.
 pub fn udp_endpoints(
     snapshot: &Snapshot,
-    excluded: &[Exclusion],
+    excluded: &[RouteExclusion],
     is_loopback_shared: bool,
 ) -> BTreeMap<String, Vec<(u16, Endpoint)>> {
     let mut by_service: BTreeMap<String, Vec<(u16, Endpoint)>> = BTreeMap::new();
@@ -31,7 +31,7 @@ pub fn udp_endpoints(
         }
         let shares_loopback = is_loopback_shared || *service.hostname == *snapshot.hostname;
         let is_reachable =
-            |ip: &IpAddr| is_host_address(ip) && (shares_loopback || !is_loopback(ip));
+            |ip: &IpAddr| is_unicast_address(ip) && (shares_loopback || !is_loopback(ip));
         for port in service.public_ports() {
             if port.protocol() != Some(Protocol::Udp) || port.port == 0 {
                 continue;
@@ -64,7 +64,7 @@ pub fn udp_endpoints(
     by_service
 }
 
-fn is_second_copy(instance: &Service, excluded: &[Exclusion]) -> bool {
+fn is_second_copy(instance: &Service, excluded: &[RouteExclusion]) -> bool {
     instance.traits.needs_home()
         && excluded.iter().any(|exclusion| {
             matches!(exclusion.reason, ExclusionReason::SecondCopy(_))

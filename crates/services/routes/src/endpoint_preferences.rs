@@ -28,7 +28,7 @@ pub(super) struct EndpointPreferences {
 impl EndpointPreferences {
     /// Weights a route's endpoints, and moves those that get no traffic to the reserve. While
     /// traffic ramps back up to nearby instances, returns the route with its final weights.
-    pub(super) fn arrange(
+    pub(super) fn apply_to_route(
         &mut self,
         key: RouteKey,
         policy: Option<LocalityPolicy>,
@@ -37,15 +37,17 @@ impl EndpointPreferences {
         snapshot: &Snapshot,
         now: Instant,
     ) -> Option<Route> {
-        let unreachable = take_unreachable(route, host);
+        let unreachable = take_unreachable_endpoints(route, host);
         let mut after_return = None;
         let is_hashed = route
             .balancing
             .iter()
-            .any(|balancing| balancing.is_hashed());
+            .any(|balancing| balancing.selects_by_hash());
         match policy.filter(|_| !is_hashed) {
-            Some(policy) => after_return = self.prefer_near(key, policy, route, snapshot, now),
-            None => self.forget(&key),
+            Some(policy) => {
+                after_return = self.prefer_nearby_endpoints(key, policy, route, snapshot, now)
+            }
+            None => self.forget_route(&key),
         }
         for route in after_return.iter_mut().chain([route]) {
             route.reserve.extend_from_slice(&unreachable);
@@ -53,7 +55,7 @@ impl EndpointPreferences {
         after_return
     }
 
-    fn prefer_near(
+    fn prefer_nearby_endpoints(
         &mut self,
         key: RouteKey,
         policy: LocalityPolicy,
@@ -72,13 +74,13 @@ impl EndpointPreferences {
         };
         let mut after_return = route.clone();
         preference.update(route, around, now);
-        preference.next_step(now)?;
+        preference.next_ramp_up_step(now)?;
         // A new preference has no ramp-up in progress, so it yields the final weights.
         LocalityPreference::new(policy, &mut after_return, around);
         Some(after_return)
     }
 
-    pub(super) fn forget(&mut self, key: &RouteKey) {
+    pub(super) fn forget_route(&mut self, key: &RouteKey) {
         self.by_route.remove(key);
     }
 
@@ -94,23 +96,23 @@ impl EndpointPreferences {
             self.surroundings = Some(LocalityMap::from_snapshot(snapshot));
         }
         let routes = self.by_route.iter();
-        let routes =
-            routes.filter(|(_, preference)| is_changed || preference.next_step(now).is_some());
+        let routes = routes
+            .filter(|(_, preference)| is_changed || preference.next_ramp_up_step(now).is_some());
         routes.map(|(key, _)| key.clone()).collect()
     }
 
     /// Time of the next step of any ramp-up.
-    pub(super) fn next_step(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn next_ramp_up_step(&self, now: Instant) -> Option<Instant> {
         let preferences = self.by_route.values();
         preferences
-            .filter_map(|preference| preference.next_step(now))
+            .filter_map(|preference| preference.next_ramp_up_step(now))
             .min()
     }
 }
 
 /// Removes and returns the endpoints on hosts to which this one cannot connect, unless there are no
 /// others.
-fn take_unreachable(route: &mut Route, host: &LocalHost) -> Vec<Endpoint> {
+fn take_unreachable_endpoints(route: &mut Route, host: &LocalHost) -> Vec<Endpoint> {
     let hosts = &host.unreachable;
     let mut endpoints = route.endpoints.iter();
     if endpoints.all(|endpoint| hosts.contains(&endpoint.hostname)) {

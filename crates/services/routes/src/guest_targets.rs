@@ -50,7 +50,11 @@ pub(super) fn guest_targets(
             } = offered.destination;
             let target = TunnelTarget {
                 protocol: *protocol,
-                address: announced_address(instance, *protocol, offered.destination.instance()),
+                address: announced_address(
+                    instance,
+                    *protocol,
+                    offered.destination.instance_address(),
+                ),
                 residence: None,
             };
             let onward = NextHop {

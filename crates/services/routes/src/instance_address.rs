@@ -7,7 +7,7 @@ use catalog::{LocalHost, Port, Protocol, Service};
 use super::{ExclusionReason, TunnelTarget};
 
 /// Returns the address of a port as its record has it.
-pub(super) fn target(
+pub(super) fn target_from_record(
     service: &Service,
     port: &Port,
     protocol: Protocol,
@@ -17,7 +17,7 @@ pub(super) fn target(
     }
     let no_address = || ExclusionReason::NoAddress(port.ip.clone());
     let ip = Service::address_of(port)
-        .filter(is_host_address)
+        .filter(is_unicast_address)
         .ok_or_else(no_address)?;
     if port.port == 0 {
         return Err(ExclusionReason::NoPort);
@@ -42,7 +42,7 @@ pub fn announced_address(service: &Service, protocol: Protocol, way: SocketAddr)
 
 /// Rejects addresses that do not name a single host. To a connecting socket, `0.0.0.0` and `::` in
 /// a record mean *this* host; no host accepts TCP connections on a multicast or broadcast address.
-pub(super) fn is_host_address(ip: &IpAddr) -> bool {
+pub(super) fn is_unicast_address(ip: &IpAddr) -> bool {
     let broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
     !(ip.is_unspecified() || ip.is_multicast() || broadcast)
 }

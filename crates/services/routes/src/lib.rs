@@ -59,21 +59,21 @@ mod wire_format;
 
 pub use balancing_labels::{Balancing, instance_token};
 pub use cow_port_map::PortMap;
-pub use data_homes::{DATA_COMPONENT, restore_advice};
+pub use data_homes::{DATA_PROBLEM_COMPONENT, restore_advice};
 pub use dns_udp_endpoints::udp_endpoints;
 pub use instance_address::{announced_address, is_loopback};
-pub use missing_services::{is_counterpart, other_project_problem};
+pub use missing_services::{may_be_same_compose_service, other_project_problem};
 pub use offered_ports::public_tcp_addresses;
 pub use port_ownership::{
-    ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, RESERVED_FOR, Workload,
+    ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, RESERVATION_TTL, Workload,
 };
 pub use port_placement::{Intake, PortPlacement};
-pub use project_problems::{MODE_COMPONENT, REDEPLOY_REMEDY};
+pub use project_problems::{PROXY_MODE_PROBLEM_COMPONENT, REDEPLOY_REMEDY};
 pub use project_routes::{Availability, NamedService, NamedServices};
 pub use router::Router;
 pub use scrape_targets::{ScrapeTarget, ScrapeTargets, scrape_port};
 pub use tunnels::{Destination, GuestTarget, NextHop, TunnelTarget, TunneledPort, Tunnels};
-pub use unrouted_problems::{PrivatePort, only_backups_problem};
+pub use unrouted_problems::{PrivatePortReason, only_backups_problem};
 pub use view::{RouteDeriver, View, wait_for_routing};
 
 use std::{
@@ -116,7 +116,7 @@ pub struct Routes {
     pub after_ramp_up: PortMap<Route>,
     /// Instances that are not routed although they offer a ServicePort, with the reason: alive
     /// ones, and others whose port or mode belongs to other instances. Sorted.
-    pub excluded: Vec<Exclusion>,
+    pub excluded: Vec<RouteExclusion>,
     /// Address of this host in the cluster, if known. Instances receive it as the client address of
     /// local clients.
     pub host: Option<IpAddr>,
@@ -194,7 +194,7 @@ impl Route {
     }
 
     /// See [`Balancing::draining`].
-    pub fn draining(&self) -> &[Endpoint] {
+    pub fn draining_endpoints(&self) -> &[Endpoint] {
         self.balancing
             .as_ref()
             .map_or(&[], |balancing| &balancing.draining)
@@ -253,7 +253,7 @@ impl Endpoint {
 
 /// An instance that is left out of a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Exclusion {
+pub struct RouteExclusion {
     /// Requested ServicePort; 0 for the named ports of the instance.
     pub service_port: u16,
     /// Protocol of the port.
@@ -469,7 +469,7 @@ impl Routes {
     /// host.
     pub fn from_snapshot(snapshot: &Snapshot) -> Self {
         let mut router = Router::default();
-        router.follow(snapshot);
+        router.apply_snapshot(snapshot);
         router.routes
     }
 }

@@ -27,12 +27,12 @@ use catalog::{LocalityPolicy, Snapshot};
 use super::{Endpoint, Route};
 
 /// Maximum load of an instance, in even shares.
-const OVERLOAD_MAX: f64 = 2.0;
+const OVERLOAD_FACTOR_MAX: f64 = 2.0;
 /// Capacity assumed for a full instance, as a fraction of its limit, since the other instances may
 /// only be ramping up.
-const CAPACITY_MIN: f64 = 1e-6;
+const CAPACITY_FRACTION_MIN: f64 = 1e-6;
 /// If the instances at some distance would get at most this share of the requests, they get none.
-const SHARE_MIN: f64 = 0.001;
+const TRAFFIC_SHARE_MIN: f64 = 0.001;
 /// Duration of the ramp-up to nearby instances that have come back, and its number of steps.
 const RAMP_UP_TIME: Duration = Duration::from_secs(10);
 const RAMP_UP_STEPS: u32 = 5;
@@ -41,14 +41,14 @@ const RAMP_UP_STEPS: u32 = 5;
 const WEIGHT_MAX: f64 = 255.0;
 const WEIGHTS_SUM: f64 = 1000.0;
 /// Degrees of distance: on the same host, in the same zone, in the same region, elsewhere.
-const LEVELS: usize = 4;
+const TIER_COUNT: usize = 4;
 
 /// Cumulative share of the requests that goes to the instances within each distance.
-type CumulativeShares = [f64; LEVELS];
+type CumulativeShares = [f64; TIER_COUNT];
 
 /// The IDs of a host's locality tiers: the host itself, its zone, its region and the cluster. An
 /// unknown zone or region is replaced by the next narrower tier.
-type LocalityTiers = [usize; LEVELS];
+type LocalityTiers = [usize; TIER_COUNT];
 /// The IDs of the tier that contains all hosts, and of an empty one.
 const CLUSTER_TIER: usize = 0;
 const EMPTY_TIER: usize = 1;
@@ -139,7 +139,7 @@ impl LocalityPreference {
     pub(super) fn new(policy: LocalityPolicy, route: &mut Route, around: &LocalityMap) -> Self {
         let division = TrafficSplit::compute(policy, route, around);
         let parts = division.parts;
-        division.apply(route, &parts, around);
+        division.apply_weights(route, &parts, around);
         Self {
             policy,
             parts,
@@ -166,16 +166,16 @@ impl LocalityPreference {
                 *part = wanted.min(before + (wanted - before).max(0.0) * progress);
             }
             // The widest tier always covers all requests.
-            self.parts[LEVELS - 1] = 1.0;
+            self.parts[TIER_COUNT - 1] = 1.0;
         } else {
             self.ramp_up = None;
             self.parts = wanted;
         }
-        division.apply(route, &self.parts, around);
+        division.apply_weights(route, &self.parts, around);
     }
 
     /// Time of the next ramp-up step.
-    pub(super) fn next_step(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn next_ramp_up_step(&self, now: Instant) -> Option<Instant> {
         let (since, _) = self.ramp_up?;
         let step = RAMP_UP_TIME / RAMP_UP_STEPS;
         let passed = now.saturating_duration_since(since).as_millis() / step.as_millis();
@@ -184,7 +184,7 @@ impl LocalityPreference {
 }
 
 /// An endpoint as seen from this host. Load is measured in units of one host's requests.
-struct Candidate {
+struct EndpointLoad {
     endpoint: Endpoint,
     circles: LocalityTiers,
     distance: usize,
@@ -197,7 +197,7 @@ struct Candidate {
 
 /// The distribution of requests over a route's endpoints, by the rule in the module documentation.
 struct TrafficSplit {
-    candidates: Vec<Candidate>,
+    candidates: Vec<EndpointLoad>,
     parts: CumulativeShares,
 }
 
@@ -209,22 +209,22 @@ impl TrafficSplit {
             .iter()
             .map(|endpoint| f64::from(endpoint.weight))
             .sum();
-        let limit = OVERLOAD_MAX * around.hosts[CLUSTER_TIER] / weights;
+        let limit = OVERLOAD_FACTOR_MAX * around.hosts[CLUSTER_TIER] / weights;
         let candidate = |endpoint: Endpoint| {
             let circles = around.tiers(&endpoint.hostname, policy);
-            let mut levels = 0..LEVELS - 1;
+            let mut levels = 0..TIER_COUNT - 1;
             let distance =
                 levels.find(|level| circles[*level] == own[*level] && own[*level] != EMPTY_TIER);
-            Candidate {
+            EndpointLoad {
                 circles,
-                distance: distance.unwrap_or(LEVELS - 1),
+                distance: distance.unwrap_or(TIER_COUNT - 1),
                 load: 0.0,
                 capacity: limit * f64::from(endpoint.weight),
                 share: 0.0,
                 endpoint,
             }
         };
-        let mut candidates: Vec<Candidate> = endpoints.into_iter().map(candidate).collect();
+        let mut candidates: Vec<EndpointLoad> = endpoints.into_iter().map(candidate).collect();
         // The fraction of this host's requests that no tier has taken yet.
         let mut left = if candidates.is_empty() { 0.0 } else { 1.0 };
         let parts = std::array::from_fn(|level| {
@@ -246,7 +246,7 @@ impl TrafficSplit {
                 if candidate.distance == level {
                     candidate.share = candidate
                         .capacity
-                        .max(CAPACITY_MIN * (candidate.load + candidate.capacity));
+                        .max(CAPACITY_FRACTION_MIN * (candidate.load + candidate.capacity));
                 }
                 let (waiting, room) = circles[&candidate.circles[level]];
                 let answered = candidate.capacity * (waiting.max(0.0) / room).min(1.0);
@@ -259,7 +259,7 @@ impl TrafficSplit {
     }
 
     /// Sets each endpoint's weight. Endpoints with weight zero become the reserve.
-    fn apply(mut self, route: &mut Route, parts: &CumulativeShares, around: &LocalityMap) {
+    fn apply_weights(mut self, route: &mut Route, parts: &CumulativeShares, around: &LocalityMap) {
         let mut given = 0.0;
         for (level, part) in parts.iter().enumerate() {
             let group = self.candidates.iter_mut();
@@ -268,7 +268,7 @@ impl TrafficSplit {
                 .collect();
             let room: f64 = group.iter().map(|candidate| candidate.share).sum();
             // The requests for a distance without an instance go to the next one.
-            let requests = if room > 0.0 && part - given > SHARE_MIN {
+            let requests = if room > 0.0 && part - given > TRAFFIC_SHARE_MIN {
                 part - std::mem::replace(&mut given, *part)
             } else {
                 0.0
@@ -423,7 +423,7 @@ mod tests {
             let (shares, _) = shares(&route);
             let near = shares.iter().filter(|share| share.0.starts_with('a'));
             let near: u32 = near.map(|(_, percent)| percent).sum();
-            (near, preference.next_step(now).is_some())
+            (near, preference.next_ramp_up_step(now).is_some())
         };
         assert_eq!(percent(&SIX[2..], 1), (0, false));
         let back: Vec<u32> = (0..=10)
@@ -517,7 +517,7 @@ mod tests {
             for (endpoint, load) in route.endpoints.iter().zip(loads(policy, &hosts, &route)) {
                 let even = count * f64::from(endpoint.weight) / total;
                 // Each host rounds its weights, of which the largest is 255.
-                let wanted = 1.06 * (OVERLOAD_MAX * even + count / WEIGHT_MAX);
+                let wanted = 1.06 * (OVERLOAD_FACTOR_MAX * even + count / WEIGHT_MAX);
                 prop_assert!(load <= wanted, "{endpoint:?}: {load}, even share {even}");
             }
         }

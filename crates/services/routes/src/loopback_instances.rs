@@ -12,7 +12,7 @@ use super::{Balancing, Endpoint, Route, offered_ports::Claim, port_ownership::Cl
 /// another distribution.
 pub(super) fn prefer_local_instance(route: &mut Route, claims: &[Claim], hostname: &str) {
     let is_on_loopback = |endpoint: &Endpoint| {
-        let address = endpoint.destination().instance();
+        let address = endpoint.destination().instance_address();
         let is_endpoint = |port: &Port| port.port == address.port() && port.is_tunnel_to_loopback();
         let instances = claims.iter().map(|claim| &claim.service);
         let mut same = instances
@@ -36,8 +36,11 @@ pub(super) fn prefer_local_instance(route: &mut Route, claims: &[Claim], hostnam
 fn is_balanced_across_hosts(route: &Route, claims: &[Claim]) -> bool {
     let instances = claims.iter().map(|claim| &*claim.service);
     let oldest = instances.min_by_key(|instance| ClaimRank::new(ClaimState::Holding, instance));
-    route.balancing.as_deref().is_some_and(Balancing::is_hashed)
+    route
+        .balancing
+        .as_deref()
+        .is_some_and(Balancing::selects_by_hash)
         || oldest.is_some_and(|oldest| {
-            oldest.traits.is_used_anywhere() || oldest.locality == Some(LocalityPolicy::Zone)
+            oldest.traits.has_any_locality() || oldest.locality == Some(LocalityPolicy::Zone)
         })
 }

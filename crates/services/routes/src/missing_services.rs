@@ -10,7 +10,7 @@ use problem::{Code, Problem, shell_quote};
 
 use super::{NamedServices, data_homes::restore_advice};
 
-pub(super) fn problems(
+pub(super) fn missing_service_problems(
     host: &LocalHost,
     named: &NamedServices,
     snapshot: &Snapshot,
@@ -68,7 +68,7 @@ fn misnamed_project_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -
     }
     let mut records = snapshot.services().filter(|record| !record.is_tombstone());
     let other = records.find(|record| {
-        is_counterpart(
+        may_be_same_compose_service(
             name,
             services,
             &record.name,
@@ -92,7 +92,7 @@ fn blocked_callers_problem(name: &str) -> Problem {
 ///
 /// Both have the form `PROJECT/SERVICE`. `services` lists the services of `name`'s project, and
 /// `announced` those that `other`'s project announces.
-pub fn is_counterpart<'a>(
+pub fn may_be_same_compose_service<'a>(
     name: &str,
     services: &BTreeSet<String>,
     other: &str,
@@ -106,8 +106,8 @@ pub fn is_counterpart<'a>(
 }
 
 /// The warning for a service that no host runs, while `host` runs its
-/// [counterpart](is_counterpart). The two may also be staging and production, which only the
-/// operator knows.
+/// [counterpart](may_be_same_compose_service). The two may also be staging and production, which
+/// only the operator knows.
 pub fn other_project_problem(name: &str, other: &str, host: &str) -> Problem {
     let [project, other_project] =
         [name, other].map(|name| name.rsplit_once('/').map_or(name, |(project, _)| project));

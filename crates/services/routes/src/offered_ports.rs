@@ -8,16 +8,17 @@ use std::{
 };
 
 use catalog::{
-    ClaimState, LocalityPolicy, Port, Protocol, ProxyMode, Service, SilenceStage, Status, Sticky,
+    ClaimState, LocalityPolicy, Port, Protocol, ProxyMode, Service, SilenceStage, Status,
+    StickyMode,
 };
 
 use super::{
-    Availability, Destination, Endpoint, Exclusion, ExclusionReason, NamedService, PortKey, Route,
-    TunnelTarget,
+    Availability, Destination, Endpoint, ExclusionReason, NamedService, PortKey, Route,
+    RouteExclusion, TunnelTarget,
     balancing_labels::{
         Balancing, instance_token, is_standby_instance, keeps_connections, share_a_port,
     },
-    instance_address::target,
+    instance_address::target_from_record,
     port_ownership::{self, ClaimRank},
     project_routes::{accepts_as_fallback, uses_fallbacks},
 };
@@ -28,7 +29,7 @@ pub(super) struct ServiceInstances {
     pub(super) offers: Vec<InstancePorts>,
     /// Claims of UDP ports, and of TCP ports by the instances with the service's mode.
     pub(super) claims: BTreeMap<PortKey, Vec<Claim>>,
-    pub(super) excluded: Vec<Exclusion>,
+    pub(super) excluded: Vec<RouteExclusion>,
     /// This service's entries in [`Routes::retained_instances`](super::Routes::retained_instances).
     pub(super) retained_instances: Vec<u64>,
     /// This service's entries in [`Routes::former_addresses`](super::Routes::former_addresses).
@@ -49,7 +50,7 @@ pub(super) struct InstancePorts {
     /// Named ports, by their port number in the container.
     named: Vec<(PortKey, OfferedPort)>,
     /// ServicePorts that none of the instance's ports can serve.
-    pub(super) rejected: Vec<Exclusion>,
+    pub(super) rejected: Vec<RouteExclusion>,
 }
 
 /// One existing instance that offers one ServicePort at one address.
@@ -107,7 +108,7 @@ impl ServiceInstances {
     }
 
     /// Returns the route of a port with these claims of the service.
-    pub(super) fn route(&self, name: &str, protocol: Protocol, claims: &[Claim]) -> Route {
+    pub(super) fn build_route(&self, name: &str, protocol: Protocol, claims: &[Claim]) -> Route {
         let mut modes = claims.iter().filter_map(|claim| claim.service.mode());
         let first = modes.next().filter(|_| protocol == Protocol::Tcp);
         // Only the claims of a named port can differ in mode. Use tcp then, which carries every
@@ -121,11 +122,11 @@ impl ServiceInstances {
             balancing
                 .sticky
                 .take_if(|sticky| sticky.needs_http() && mode == ProxyMode::Tcp);
-            balancing.standby = endpoints(claims, |instance| {
+            balancing.standby = sorted_endpoints(claims, |instance| {
                 instance.is_alive() && is_standby(instance)
             });
-            if balancing.sticky == Some(Sticky::OwnCookie) {
-                balancing.draining = endpoints(claims, |instance| {
+            if balancing.sticky == Some(StickyMode::OwnCookie) {
+                balancing.draining = sorted_endpoints(claims, |instance| {
                     instance.status == Status::Draining && !is_standby(instance)
                 });
             }
@@ -133,7 +134,7 @@ impl ServiceInstances {
         let mut route = Route {
             service: name.to_owned(),
             mode,
-            endpoints: endpoints(claims, |instance| {
+            endpoints: sorted_endpoints(claims, |instance| {
                 instance.is_alive() && !is_standby(instance)
             }),
             balancing: balancing.map(Box::new),
@@ -159,7 +160,7 @@ impl ServiceInstances {
             .iter()
             .any(|balancing| balancing.sticky.is_some());
         if is_sticky || !has_others {
-            let used = route.endpoints.iter().chain(route.draining());
+            let used = route.endpoints.iter().chain(route.draining_endpoints());
             route.silent = used
                 .filter(|endpoint| is_silent(endpoint))
                 .cloned()
@@ -190,7 +191,7 @@ impl ServiceInstances {
     }
 
     /// Decides which connections may stay open. Returns whether that has changed.
-    pub(super) fn update_retained(&mut self) -> bool {
+    pub(super) fn update_retained_instances(&mut self) -> bool {
         let closes = self
             .records()
             .any(|instance| instance.traits.closes_connections());
@@ -231,7 +232,7 @@ impl ServiceInstances {
             if service.traits.has_data() {
                 named.data_hosts.insert(service.hostname.clone());
             }
-            let has_ports = service.port_list().iter().any(Port::is_named);
+            let has_ports = service.port_list().iter().any(Port::is_routed_by_name);
             if !has_ports || !offer.named.is_empty() {
                 named.availability = named.availability.max(Availability::from_instance(service));
             }
@@ -249,7 +250,7 @@ impl ServiceInstances {
             }
         }
         for (port, claims) in ports {
-            let mut route = self.route(name, port.0, &claims);
+            let mut route = self.build_route(name, port.0, &claims);
             arrange(port, &mut route, &claims);
             let with_mode = |mode| {
                 claims
@@ -280,14 +281,14 @@ impl ServiceInstances {
             let tcp = addresses.filter(|(port, _)| port.0 == Protocol::Tcp);
             tcp.map(|(_, offered)| (offered.claim_state, &*offer.service))
         });
-        let mode = port_ownership::mode(tcp_claims);
+        let mode = port_ownership::winning_proxy_mode(tcp_claims);
         let mut excluded = Vec::new();
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for offer in &self.offers {
             excluded.extend_from_slice(&offer.rejected);
             if let Some(home) = self.home_if_second_copy(&offer.service) {
                 let reason = ExclusionReason::SecondCopy(home.to_owned());
-                excluded.push(exclusion(&offer.service, (Protocol::Tcp, 0), reason));
+                excluded.push(new_exclusion(&offer.service, (Protocol::Tcp, 0), reason));
                 continue;
             }
             for &(port, offered) in &offer.addresses {
@@ -297,7 +298,7 @@ impl ServiceInstances {
                     claims.push(Claim { service, offered });
                 } else if let Some(mode) = offer.mode {
                     let reason = ExclusionReason::ModeDiffers(mode);
-                    excluded.push(exclusion(&offer.service, port, reason));
+                    excluded.push(new_exclusion(&offer.service, port, reason));
                 }
             }
         }
@@ -329,11 +330,13 @@ impl InstancePorts {
         let mut named = Vec::new();
         let mut rejected = Vec::new();
         for port in service.port_list() {
-            let Some(protocol) = port.protocol().filter(|_| port.is_offered()) else {
+            let Some(protocol) = port.protocol().filter(|_| port.is_routable()) else {
                 continue;
             };
             let key = (protocol, port.service_port);
-            match target(service, port, protocol).and_then(|target| destination(port, target)) {
+            match target_from_record(service, port, protocol)
+                .and_then(|target| destination(port, target))
+            {
                 Ok(destination) => {
                     let is_private = port.is_private() || destination.tunnel.is_some();
                     let offered = OfferedPort {
@@ -341,12 +344,12 @@ impl InstancePorts {
                         is_private,
                         claim_state: port.claim_state,
                     };
-                    match port.is_named() {
+                    match port.is_routed_by_name() {
                         true => named.push(((protocol, port.port), offered)),
                         false => addresses.push((key, offered)),
                     }
                 }
-                Err(reason) => rejected.push(exclusion(service, key, reason)),
+                Err(reason) => rejected.push(new_exclusion(service, key, reason)),
             }
         }
         rejected.retain(|exclusion| {
@@ -378,7 +381,7 @@ pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
 }
 
 /// Returns the sorted endpoints of some claims.
-fn endpoints(claims: &[Claim], is_wanted: impl Fn(&Service) -> bool) -> Vec<Endpoint> {
+fn sorted_endpoints(claims: &[Claim], is_wanted: impl Fn(&Service) -> bool) -> Vec<Endpoint> {
     let wanted = claims.iter().filter(|claim| is_wanted(&claim.service));
     let mut endpoints = Vec::from_iter(wanted.map(|claim| Endpoint {
         hostname: claim.service.hostname.clone(),
@@ -394,16 +397,20 @@ fn endpoints(claims: &[Claim], is_wanted: impl Fn(&Service) -> bool) -> Vec<Endp
 }
 
 /// Instances may differ in their locality policy; that of the oldest one applies.
-pub(super) fn locality(claims: &[Claim]) -> Option<LocalityPolicy> {
+pub(super) fn locality_policy(claims: &[Claim]) -> Option<LocalityPolicy> {
     let oldest = claims
         .iter()
         .min_by_key(|claim| ClaimRank::new(ClaimState::Holding, &claim.service));
     oldest?.service.locality
 }
 
-pub(super) fn exclusion(service: &Service, port: PortKey, reason: ExclusionReason) -> Exclusion {
+pub(super) fn new_exclusion(
+    service: &Service,
+    port: PortKey,
+    reason: ExclusionReason,
+) -> RouteExclusion {
     let (protocol, service_port) = port;
-    Exclusion {
+    RouteExclusion {
         service_port,
         protocol,
         service: service.name.clone(),

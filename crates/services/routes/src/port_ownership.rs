@@ -25,7 +25,7 @@ use catalog::{ClaimState, ProxyMode, Service, Timestamp};
 
 pub use self::{
     local_claims::{ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims},
-    reservations::RESERVED_FOR,
+    reservations::RESERVATION_TTL,
     workload_identity::Workload,
 };
 use super::ExclusionReason;
@@ -53,24 +53,24 @@ impl<'a> ClaimRank<'a> {
 }
 
 /// Returns the service that owns a port with these claims; `None` if they all wait.
-pub(super) fn owner<'a>(
+pub(super) fn owning_service<'a>(
     claims: impl Iterator<Item = (ClaimState, &'a Service)>,
 ) -> Option<&'a str> {
-    let (claim_state, record) = strongest(claims)?;
+    let (claim_state, record) = strongest_claim(claims)?;
     (claim_state != ClaimState::Waiting).then_some(&record.name)
 }
 
 /// Returns the mode of a service with these claims of TCP ports.
-pub(super) fn mode<'a>(
+pub(super) fn winning_proxy_mode<'a>(
     claims: impl Iterator<Item = (ClaimState, &'a Service)>,
 ) -> Option<ProxyMode> {
-    strongest(claims)?.1.mode()
+    strongest_claim(claims)?.1.mode()
 }
 
 /// Returns why an instance that claims a port with this owner is excluded. A conflict with another
 /// service is reported even if the instance is unhealthy, so that the error shows before it has an
 /// effect.
-pub(super) fn exclusion(record: &Service, owner: Option<&str>) -> Option<ExclusionReason> {
+pub(super) fn exclusion_reason(record: &Service, owner: Option<&str>) -> Option<ExclusionReason> {
     match owner {
         Some(owner) if owner == record.name => None,
         Some(owner) => Some(ExclusionReason::PortOwnedBy(owner.to_owned())),
@@ -78,7 +78,7 @@ pub(super) fn exclusion(record: &Service, owner: Option<&str>) -> Option<Exclusi
     }
 }
 
-fn strongest<'a>(
+fn strongest_claim<'a>(
     claims: impl Iterator<Item = (ClaimState, &'a Service)>,
 ) -> Option<(ClaimState, &'a Service)> {
     claims.min_by_key(|&(claim_state, record)| ClaimRank::new(claim_state, record))

@@ -91,7 +91,7 @@ impl PortPlacement {
     }
 
     /// The interception mode that the built-in proxy tries first; `None` if it opens no socket.
-    pub fn preferred(self) -> Option<Intake> {
+    pub fn preferred_interception(self) -> Option<Intake> {
         match self {
             Self::AnyProxy { preferred } | Self::Builtin { preferred, .. } => Some(preferred),
             Self::Unserved | Self::External => None,
@@ -99,7 +99,7 @@ impl PortPlacement {
     }
 
     /// The built-in proxy's interception mode without steering; `None` if it opens no socket.
-    pub fn fallback(self) -> Option<Intake> {
+    pub fn fallback_interception(self) -> Option<Intake> {
         match self {
             Self::AnyProxy { .. } => Some(Intake::Direct),
             Self::Builtin { fallback, .. } => Some(fallback),
@@ -128,7 +128,7 @@ pub(super) struct Claimant<'a> {
 
 /// Whether an instance uses the ServicePort's number as its real port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum NumberUse {
+enum PortNumberUse {
     /// The instance has a different real port, or its own IP address.
     None,
     /// The instance uses the number on this host, or on another host, which suggests that a copy
@@ -140,7 +140,7 @@ enum NumberUse {
 }
 
 /// Returns the placement of `port`. `previous` is that of its route, if it has one.
-pub(super) fn placement(
+pub(super) fn decide_placement(
     port: PortKey,
     claimants: &[Claimant<'_>],
     host: &LocalHost,
@@ -150,17 +150,20 @@ pub(super) fn placement(
         && Balancing::from_instances(claimants.iter().map(|claimant| claimant.service)).is_some();
     let needs_builtin = is_private(claimants, host) || lacks_balancing;
     let uses = claimants.iter();
-    let uses = uses.map(|claimant| number_use(port.1, claimant, host));
-    let number_use = uses.max().unwrap_or(NumberUse::None);
+    let uses = uses.map(|claimant| port_number_use(port.1, claimant, host));
+    let number_use = uses.max().unwrap_or(PortNumberUse::None);
     // A container that publishes the number must be able to start again at any time.
-    let is_published = host.published.contains(&port) && number_use != NumberUse::AtBindAddress;
+    let is_published = host.published.contains(&port) && number_use != PortNumberUse::AtBindAddress;
     // When the built-in proxy takes over a port, HAProxy or Envoy may keep listening on it until it
     // has received the new routes, or longer.
     let is_held_by_other_proxy = needs_builtin && host.has_other_proxy && port.0 == Protocol::Tcp;
     // Stay redirected: the container that needed the port number has probably only stopped briefly.
-    let was_redirected = previous.and_then(PortPlacement::fallback) == Some(Intake::Redirected);
-    let is_needed =
-        is_published || number_use == NumberUse::OnHost || is_held_by_other_proxy || was_redirected;
+    let was_redirected =
+        previous.and_then(PortPlacement::fallback_interception) == Some(Intake::Redirected);
+    let is_needed = is_published
+        || number_use == PortNumberUse::OnHost
+        || is_held_by_other_proxy
+        || was_redirected;
     let placement = match (is_needed, host.can_redirect) {
         (true, true) => PortPlacement::builtin(Intake::Redirected),
         (true, false) if is_published => PortPlacement::Unserved,
@@ -168,7 +171,7 @@ pub(super) fn placement(
         _ => PortPlacement::default(),
     };
     // Do not steer if that would take connections meant for the agent itself or for the instance.
-    let is_taken = host.agent_ports.contains(&port.1) || number_use == NumberUse::AtBindAddress;
+    let is_taken = host.agent_ports.contains(&port.1) || number_use == PortNumberUse::AtBindAddress;
     match host.can_steer && port.0 == Protocol::Tcp && !is_taken {
         true => placement.with_steering(),
         false => placement,
@@ -180,19 +183,19 @@ pub(super) fn is_private(claimants: &[Claimant<'_>], host: &LocalHost) -> bool {
     host.is_private || claimants.iter().any(|claimant| claimant.makes_private)
 }
 
-fn number_use(number: u16, claimant: &Claimant<'_>, host: &LocalHost) -> NumberUse {
-    let address = claimant.destination.instance();
+fn port_number_use(number: u16, claimant: &Claimant<'_>, host: &LocalHost) -> PortNumberUse {
+    let address = claimant.destination.instance_address();
     let mut public_ports = claimant.service.public_ports();
     if address.port() != number || public_ports.all(|real| real.port != number) {
-        return NumberUse::None;
+        return PortNumberUse::None;
     }
     let ip = address.ip();
     if claimant.is_here && host.bind == Some(ip) {
-        NumberUse::AtBindAddress
+        PortNumberUse::AtBindAddress
     } else if !claimant.is_here || host.is_own_address(ip) || is_loopback(&ip) {
-        NumberUse::OnHost
+        PortNumberUse::OnHost
     } else {
-        NumberUse::None
+        PortNumberUse::None
     }
 }
 
@@ -236,7 +239,7 @@ mod tests {
         } else {
             PORT
         };
-        placement(port, &[claimant], &host, previous)
+        decide_placement(port, &[claimant], &host, previous)
     }
 
     #[test]
@@ -282,7 +285,7 @@ mod tests {
             ("192.168.168.168:80", "", false),
         ] {
             assert_eq!(
-                place(address, facts).preferred() == Some(Steered),
+                place(address, facts).preferred_interception() == Some(Steered),
                 expected,
                 "{address} {facts}"
             );
@@ -298,8 +301,8 @@ mod tests {
             ("published unprivileged", None, None, true),
         ] {
             let placement = place("10.0.0.1:8080", facts);
-            assert_eq!(placement.preferred(), preferred, "{facts}");
-            assert_eq!(placement.fallback(), fallback, "{facts}");
+            assert_eq!(placement.preferred_interception(), preferred, "{facts}");
+            assert_eq!(placement.fallback_interception(), fallback, "{facts}");
             assert_eq!(placement.needs_builtin(), needs_builtin, "{facts}");
         }
     }

@@ -7,18 +7,18 @@ use catalog::{LocalHost, PlacementStatus, Snapshot, UnplacedContainer};
 use problem::{Problem, Severity, shell_quote};
 use sys::text::format_list_up_to;
 
-use super::{DATA_COMPONENT, NamedServices, missing_services};
+use super::{DATA_PROBLEM_COMPONENT, NamedServices, missing_services};
 
 /// The component name of the problem that a service's proxy mode differs between hosts.
-pub const MODE_COMPONENT: &str = "mode";
+pub const PROXY_MODE_PROBLEM_COMPONENT: &str = "mode";
 /// Maximum number of hosts that a problem names.
-const HOSTS_MAX: usize = 4;
+const NAMED_HOSTS_MAX: usize = 4;
 /// The remedy for containers that differ from their project. It is deliberately not a command: the
 /// agent does not know the user's `-f`, `-p` and profiles, and without them a command could replace
 /// production with the development configuration.
 pub const REDEPLOY_REMEDY: &str = "deploy the project again, with its usual files and options";
 
-pub(super) fn problems(
+pub(super) fn local_project_problems(
     host: &LocalHost,
     named: &NamedServices,
     snapshot: &Snapshot,
@@ -35,7 +35,7 @@ pub(super) fn problems(
     };
     let uncovered = local.uncovered.iter();
     let uncovered = uncovered.filter_map(|(name, container)| {
-        uncovered_container_problem(name, container, &other_data_hosts(name))
+        unplaced_container_problem(name, container, &other_data_hosts(name))
     });
     let unshared = host.unshared_services.iter();
     let unshared = unshared.filter_map(|name| name_conflict_problem(name, &other_data_hosts(name)));
@@ -50,21 +50,26 @@ pub(super) fn problems(
     uncovered
         .chain(mixed)
         .chain(unshared)
-        .chain(missing_services::problems(host, named, snapshot))
+        .chain(missing_services::missing_service_problems(
+            host, named, snapshot,
+        ))
         .chain(fallback)
         .collect()
 }
 
 fn mixed_modes_problem(name: &str, tcp_hosts: &BTreeSet<String>) -> Problem {
-    let hosts = format_list_up_to(tcp_hosts, HOSTS_MAX);
+    let hosts = format_list_up_to(tcp_hosts, NAMED_HOSTS_MAX);
     let (_, service) = name.rsplit_once('/').unwrap_or_default();
     let service = shell_quote(service);
-    Problem::warning(MODE_COMPONENT, format!("{name} is routed in mode tcp"))
-        .about(name)
-        .because(format!(
-            "its instances on {hosts} were deployed without --http, unlike the others"
-        ))
-        .fix(format!("add `--http {service}` to your deploy on {hosts}"))
+    Problem::warning(
+        PROXY_MODE_PROBLEM_COMPONENT,
+        format!("{name} is routed in mode tcp"),
+    )
+    .about(name)
+    .because(format!(
+        "its instances on {hosts} were deployed without --http, unlike the others"
+    ))
+    .fix(format!("add `--http {service}` to your deploy on {hosts}"))
 }
 
 fn fallback_problem(name: &str) -> Problem {
@@ -83,7 +88,7 @@ fn fallback_problem(name: &str) -> Problem {
 /// Reports a plain Compose service on this host that has the same name as a stateful service
 /// elsewhere. Only a warning, since the project may be unrelated.
 fn name_conflict_problem(name: &str, data_hosts: &[String]) -> Option<Problem> {
-    let hosts = (!data_hosts.is_empty()).then(|| format_list_up_to(data_hosts, HOSTS_MAX))?;
+    let hosts = (!data_hosts.is_empty()).then(|| format_list_up_to(data_hosts, NAMED_HOSTS_MAX))?;
     let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
         .because(format!(
             "Compose started it without the override file from `sidecar compose`, so its callers do not see the data on {hosts}"
@@ -94,7 +99,7 @@ fn name_conflict_problem(name: &str, data_hosts: &[String]) -> Option<Problem> {
 
 /// Reports a container that the host's placement does not cover. `data_hosts` are the other hosts
 /// on which the service stores data.
-fn uncovered_container_problem(
+fn unplaced_container_problem(
     name: &str,
     container: &UnplacedContainer,
     data_hosts: &[String],
@@ -115,7 +120,7 @@ fn uncovered_container_problem(
             format!("a second {name} runs on this host"),
             format!(
                 "{started}, so its callers do not see the data on {}",
-                format_list_up_to(data_hosts, HOSTS_MAX)
+                format_list_up_to(data_hosts, NAMED_HOSTS_MAX)
             ),
             "export any data written to this copy, because the other copy \
              lacks it (the volume is kept); then ",
@@ -134,7 +139,7 @@ fn uncovered_container_problem(
         ),
     };
     let (part, severity) = match container.has_data || !data_hosts.is_empty() {
-        true => (DATA_COMPONENT, Severity::Failed),
+        true => (DATA_PROBLEM_COMPONENT, Severity::Failed),
         false => ("compose", Severity::Warning),
     };
     let problem = Problem {

@@ -11,14 +11,15 @@ use std::{
 use catalog::{Homes, LocalHost, Port, Protocol, ProxyMode, Service, Snapshot, merge_join_by};
 
 use super::{
-    Destination, Exclusion, ExclusionReason, PortKey, Routes, TunnelTarget, Tunnels, data_homes,
+    Destination, ExclusionReason, PortKey, RouteExclusion, Routes, TunnelTarget, Tunnels,
+    data_homes,
     endpoint_preferences::{EndpointPreferences, RouteKey},
     guest_targets::guest_targets,
-    instance_address::{is_host_only, is_loopback, target},
+    instance_address::{is_host_only, is_loopback, target_from_record},
     loopback_instances,
-    offered_ports::{Claim, InstancePorts, ServiceInstances, exclusion, locality},
+    offered_ports::{Claim, InstancePorts, ServiceInstances, locality_policy, new_exclusion},
     port_ownership,
-    port_placement::{Claimant, is_private, placement},
+    port_placement::{Claimant, decide_placement, is_private},
     scrape_targets,
 };
 
@@ -49,7 +50,7 @@ pub struct Router {
     /// Names of the services that claim each ServicePort.
     claimants: BTreeMap<PortKey, BTreeSet<String>>,
     /// Instances excluded because another service owns their ServicePort.
-    port_conflicts: BTreeMap<PortKey, Vec<Exclusion>>,
+    port_conflicts: BTreeMap<PortKey, Vec<RouteExclusion>>,
     preferences: EndpointPreferences,
     /// Names of the services whose instances are all backups.
     pub(super) only_backups: BTreeSet<String>,
@@ -74,7 +75,7 @@ impl Router {
         self.is_all_due |= before.is_private != host.is_private
             || before.tunnel_keys.is_empty() != host.tunnel_keys.is_empty();
         self.are_tunnels_due = true;
-        let addresses = before.inner.iter().chain(&host.inner);
+        let addresses = before.bridge_addresses.iter().chain(&host.bridge_addresses);
         let named = [before.address, before.bind, host.address, host.bind];
         let addresses = addresses.copied().chain(named.into_iter().flatten());
         self.moved.extend(
@@ -88,7 +89,7 @@ impl Router {
         let relocated = ids.filter(|id| before.containers.get(*id) != host.containers.get(*id));
         self.relocated.extend(relocated.cloned());
         if before.homes != host.homes {
-            self.follow_homes(&before.homes);
+            self.apply_home_changes(&before.homes);
         }
         if differs_for_all_ports(&before, host) {
             self.due.extend(self.claimants.keys());
@@ -99,7 +100,7 @@ impl Router {
         }
     }
 
-    fn follow_homes(&mut self, before: &Homes) {
+    fn apply_home_changes(&mut self, before: &Homes) {
         let current = &self.host.homes;
         let services = before.hosts().chain(current.hosts()).map(|(name, _)| name);
         let moved = services.filter(|name| before.host_of(name) != current.host_of(name));
@@ -112,37 +113,37 @@ impl Router {
 
     /// Returns the routes of `snapshot`. They are those of [`Routes::from_snapshot`], except that a
     /// redirected port stays redirected while its route lasts.
-    pub fn follow(&mut self, snapshot: &Snapshot) -> &Routes {
-        self.follow_at(snapshot, Instant::now())
+    pub fn apply_snapshot(&mut self, snapshot: &Snapshot) -> &Routes {
+        self.apply_snapshot_at(snapshot, Instant::now())
     }
 
-    /// Like [`Self::follow`], at the time `now`, which determines the progress of locality
+    /// Like [`Self::apply_snapshot`], at the time `now`, which determines the progress of locality
     /// ramp-ups.
-    pub(super) fn follow_at(&mut self, snapshot: &Snapshot, now: Instant) -> &Routes {
+    pub(super) fn apply_snapshot_at(&mut self, snapshot: &Snapshot, now: Instant) -> &Routes {
         let nothing = Snapshot::empty("", "");
         let older = self.seen.take().unwrap_or(nothing);
         // Names of the services whose offers have changed.
         let mut names = std::mem::take(&mut self.due_names);
         // An instance has the same record whether its host is silent or alive, so remove each old
         // offer before adding the new one.
-        for instance in silent_only_in(&older, snapshot) {
-            names.extend(self.remove(instance));
+        for instance in silent_instances_only_in(&older, snapshot) {
+            names.extend(self.remove_instance(instance));
         }
         for difference in snapshot.changes_since(&older) {
             let mut records = difference.before.into_iter().chain(difference.after);
             self.are_tunnels_due |= records.any(|record| *record.hostname == *snapshot.hostname);
             if let Some(before) = difference.before {
-                names.extend(self.remove(before));
+                names.extend(self.remove_instance(before));
             }
             if let Some(after) = difference.after {
-                names.extend(self.add(after, snapshot));
+                names.extend(self.add_instance(after, snapshot));
             }
         }
-        for instance in silent_only_in(snapshot, &older) {
-            names.extend(self.add(instance, snapshot));
+        for instance in silent_instances_only_in(snapshot, &older) {
+            names.extend(self.add_instance(instance, snapshot));
         }
         let hosts = changed_tunnel_hosts(&older, snapshot);
-        self.renew_due_offers(&hosts, snapshot, &mut names);
+        self.recompute_due_instances(&hosts, snapshot, &mut names);
         for name in &names {
             if let Some(instances) = self.services.get_mut(name) {
                 instances.select_home(self.host.homes.host_of(name));
@@ -169,15 +170,15 @@ impl Router {
         // service.
         for name in &names {
             exclusions_change |= self.update_service(name, &mut ports);
-            self.update_named(name, snapshot, now);
-            self.update_scrapes(name, snapshot);
+            self.update_named_routes(name, snapshot, now);
+            self.update_scrape_targets(name, snapshot);
         }
         if !older.departed.ptr_eq(&snapshot.departed) {
             let lost = scrape_targets::dead_host_instances(&older)
                 .chain(scrape_targets::dead_host_instances(snapshot));
             for instance in lost.filter(|instance| instance.traits.is_in_project()) {
                 if names.insert(instance.name.clone()) {
-                    self.update_scrapes(&instance.name, snapshot);
+                    self.update_scrape_targets(&instance.name, snapshot);
                 }
             }
         }
@@ -203,7 +204,7 @@ impl Router {
     /// Recomputes the offers of instances whose records are unchanged, but which this host may now
     /// reach differently. `tunnel_hosts` are the [`changed_tunnel_hosts`]. Adds the affected
     /// services to `names`.
-    fn renew_due_offers(
+    fn recompute_due_instances(
         &mut self,
         tunnel_hosts: &[&str],
         snapshot: &Snapshot,
@@ -214,7 +215,7 @@ impl Router {
         if is_all_due || !moved.is_empty() {
             for service in snapshot.services().chain(snapshot.silent_instances()) {
                 if is_all_due || has_address_in(service, &moved) {
-                    self.renew_offer(service, snapshot, names);
+                    self.recompute_instance(service, snapshot, names);
                 }
             }
         }
@@ -223,29 +224,29 @@ impl Router {
                 continue;
             };
             for service in host.services() {
-                self.renew_offer(service, snapshot, names);
+                self.recompute_instance(service, snapshot, names);
             }
         }
         let relocated = std::mem::take(&mut self.relocated);
         for id in &relocated {
             if let Some(service) = snapshot.service(&snapshot.hostname, id) {
-                self.renew_offer(service, snapshot, names);
+                self.recompute_instance(service, snapshot, names);
             }
         }
     }
 
-    fn renew_offer(
+    fn recompute_instance(
         &mut self,
         service: &Arc<Service>,
         snapshot: &Snapshot,
         names: &mut BTreeSet<String>,
     ) {
-        names.extend(self.remove(service));
-        names.extend(self.add(service, snapshot));
+        names.extend(self.remove_instance(service));
+        names.extend(self.add_instance(service, snapshot));
     }
 
     /// Removes an instance. Returns the name of its service if that may change routes.
-    fn remove(&mut self, service: &Arc<Service>) -> Option<String> {
+    fn remove_instance(&mut self, service: &Arc<Service>) -> Option<String> {
         let instances = self.services.get_mut(&service.name)?;
         let before = instances.offers.len();
         instances
@@ -255,7 +256,7 @@ impl Router {
     }
 
     /// Adds an instance. Returns the name of its service if that may change routes.
-    fn add(&mut self, service: &Arc<Service>, snapshot: &Snapshot) -> Option<String> {
+    fn add_instance(&mut self, service: &Arc<Service>, snapshot: &Snapshot) -> Option<String> {
         if service.is_tombstone() {
             return None;
         }
@@ -288,7 +289,7 @@ impl Router {
         } else if self.is_host_only(port, target) {
             Err(ExclusionReason::OnLoopback(port.ip.clone()))
         } else {
-            target.destination(port.access, service, snapshot, &self.host)
+            target.remote_destination(port.access, service, snapshot, &self.host)
         }
     }
 
@@ -325,11 +326,12 @@ impl Router {
         let is_any_private = self.host.is_private || peers.any(|peer| peer.is_private);
         // Leave out stateful instances that are not on the host with the service's data. Then even
         // an agent that does not know that host cannot reach them.
-        let served = own.flat_map(|host| host.live());
-        for service in served.filter(|service| !self.host.homes.excludes(service)) {
+        let served = own.flat_map(|host| host.live_records());
+        for service in served.filter(|service| !self.host.homes.excludes_from_routing(service)) {
             for port in service.port_list() {
-                let protocol = port.protocol().filter(|_| port.is_offered());
-                let target = protocol.and_then(|protocol| target(service, port, protocol).ok());
+                let protocol = port.protocol().filter(|_| port.is_routable());
+                let target =
+                    protocol.and_then(|protocol| target_from_record(service, port, protocol).ok());
                 if let Some(target) = target.filter(|target| !self.is_host_only(port, *target)) {
                     let tag = target.tag(service);
                     let target = self.local_target(target, service, port);
@@ -355,7 +357,7 @@ impl Router {
         let old_claims = std::mem::take(&mut instances.claims);
         let had_exclusions = !instances.excluded.is_empty();
         instances.select_mode();
-        self.is_retained_due |= instances.update_retained();
+        self.is_retained_due |= instances.update_retained_instances();
         let has_exclusions = !instances.excluded.is_empty();
         match instances.has_only_backups() {
             true => self.only_backups.insert(name.to_owned()),
@@ -378,13 +380,13 @@ impl Router {
     }
 
     /// Derives the named routes of a service.
-    fn update_named(&mut self, name: &str, snapshot: &Snapshot, now: Instant) {
+    fn update_named_routes(&mut self, name: &str, snapshot: &Snapshot, now: Instant) {
         let key = |port| RouteKey::Named(name.to_owned(), port);
         let new = self.services.get(name).and_then(|instances| {
             instances.named_routes(name, |port, route, claims| {
-                self.preferences.arrange(
+                self.preferences.apply_to_route(
                     key(port),
-                    locality(claims),
+                    locality_policy(claims),
                     route,
                     &self.host,
                     snapshot,
@@ -398,7 +400,7 @@ impl Router {
         }
         for (port, _) in old.iter().flat_map(|old| &old.ports) {
             if new.as_ref().is_none_or(|new| new.route(*port).is_none()) {
-                self.preferences.forget(&key(*port));
+                self.preferences.forget_route(&key(*port));
             }
         }
         let named = Arc::make_mut(&mut self.routes.named);
@@ -408,9 +410,13 @@ impl Router {
         };
     }
 
-    fn update_scrapes(&mut self, name: &str, snapshot: &Snapshot) {
-        let new =
-            scrape_targets::targets(name, self.services.get(name), snapshot, &self.host.homes);
+    fn update_scrape_targets(&mut self, name: &str, snapshot: &Snapshot) {
+        let new = scrape_targets::service_scrape_targets(
+            name,
+            self.services.get(name),
+            snapshot,
+            &self.host.homes,
+        );
         if self.routes.scrapes.get(name).map_or(&[][..], |old| old) == new {
             return;
         }
@@ -432,13 +438,13 @@ impl Router {
         let claims: Vec<(&str, &Vec<Claim>)> = claimants
             .filter_map(|name| Some((name.as_str(), self.services.get(name)?.claims.get(&port)?)))
             .collect();
-        let owner = port_ownership::owner(
+        let owner = port_ownership::owning_service(
             all_claims(&claims).map(|claim| (claim.offered.claim_state, &*claim.service)),
         );
-        let port_conflicts: Vec<Exclusion> = all_claims(&claims)
+        let port_conflicts: Vec<RouteExclusion> = all_claims(&claims)
             .filter_map(|claim| {
-                let reason = port_ownership::exclusion(&claim.service, owner)?;
-                Some(exclusion(&claim.service, port, reason))
+                let reason = port_ownership::exclusion_reason(&claim.service, owner)?;
+                Some(new_exclusion(&claim.service, port, reason))
             })
             .collect();
         let has_exclusions = !port_conflicts.is_empty();
@@ -448,7 +454,7 @@ impl Router {
         let instances = claimants_of(&claims, owner, snapshot);
         let previous = self.routes.for_protocol(port.0).get(&port.1);
         let previous = previous.map(|route| route.placement);
-        let placement = placement(port, &instances, &self.host, previous);
+        let placement = decide_placement(port, &instances, &self.host, previous);
         let Some(&(owner, owned)) = claims.iter().find(|(name, _)| Some(*name) == owner) else {
             // While all claims wait, keep the port vacant, so that clients do not reach a container
             // that publishes the same number.
@@ -457,19 +463,24 @@ impl Router {
             if vacancy.is_none() {
                 self.claimants.remove(&port);
             }
-            self.preferences.forget(&RouteKey::ServicePort(port));
+            self.preferences.forget_route(&RouteKey::ServicePort(port));
             self.routes.for_protocol_mut(port.0).remove(&port.1);
             return had_exclusions || has_exclusions;
         };
         let (protocol, number) = port;
-        let mut route = self.services[owner].route(owner, protocol, owned);
+        let mut route = self.services[owner].build_route(owner, protocol, owned);
         route.placement = placement;
         route.is_private = is_private(&instances, &self.host);
         loopback_instances::prefer_local_instance(&mut route, owned, &snapshot.hostname);
         let key = RouteKey::ServicePort(port);
-        let after_return =
-            self.preferences
-                .arrange(key, locality(owned), &mut route, &self.host, snapshot, now);
+        let after_return = self.preferences.apply_to_route(
+            key,
+            locality_policy(owned),
+            &mut route,
+            &self.host,
+            snapshot,
+            now,
+        );
         if let Some(after_return) = after_return.filter(|_| protocol == Protocol::Tcp) {
             self.routes
                 .after_ramp_up
@@ -491,7 +502,7 @@ impl Router {
 
     /// Time at which routes change without a new snapshot.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        self.preferences.next_step(now)
+        self.preferences.next_ramp_up_step(now)
     }
 
     fn collect_exclusions(&mut self) {
@@ -547,7 +558,7 @@ fn all_claims<'a>(claims: &'a [(&str, &Vec<Claim>)]) -> impl Iterator<Item = &'a
 }
 
 /// Returns the instances of the silent hosts of `one` that `other` does not have in the same state.
-fn silent_only_in<'a>(
+fn silent_instances_only_in<'a>(
     one: &'a Snapshot,
     other: &'a Snapshot,
 ) -> impl Iterator<Item = &'a Arc<Service>> {

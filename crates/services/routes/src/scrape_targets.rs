@@ -73,7 +73,7 @@ pub fn scrape_port(is_used: &dyn Fn(u16) -> bool) -> u16 {
 }
 
 /// Returns the sorted targets of a service.
-pub(super) fn targets(
+pub(super) fn service_scrape_targets(
     name: &str,
     instances: Option<&ServiceInstances>,
     snapshot: &Snapshot,
@@ -84,7 +84,7 @@ pub(super) fn targets(
         .into_iter()
         .flat_map(ServiceInstances::routable_offers)
     {
-        for port in ports(&offer.service) {
+        for port in named_tcp_ports(&offer.service) {
             let way = offer.named_destination((Protocol::Tcp, port));
             targets.push(ScrapeTarget::new(&offer.service, port, way));
         }
@@ -96,8 +96,8 @@ pub(super) fn targets(
         offered.any(|other| other.id == lost.id && other.hostname == lost.hostname)
     };
     let lost = dead_host_instances(snapshot).filter(|lost| lost.name == name);
-    for lost in lost.filter(|lost| !is_offered(lost) && !homes.excludes(lost)) {
-        targets.extend(ports(lost).map(|port| ScrapeTarget::new(lost, port, None)));
+    for lost in lost.filter(|lost| !is_offered(lost) && !homes.excludes_from_routing(lost)) {
+        targets.extend(named_tcp_ports(lost).map(|port| ScrapeTarget::new(lost, port, None)));
     }
     // Sort, since the offers are in order of arrival.
     targets.sort_by(|a, b| (&a.hostname, &a.id, a.port).cmp(&(&b.hostname, &b.id, b.port)));
@@ -109,9 +109,11 @@ pub(super) fn dead_host_instances(snapshot: &Snapshot) -> impl Iterator<Item = &
 }
 
 /// The named TCP ports of an instance of a project.
-fn ports(instance: &Service) -> impl Iterator<Item = u16> {
+fn named_tcp_ports(instance: &Service) -> impl Iterator<Item = u16> {
     let is_target = |port: &&Port| {
-        instance.traits.is_in_project() && port.is_named() && port.protocol() == Some(Protocol::Tcp)
+        instance.traits.is_in_project()
+            && port.is_routed_by_name()
+            && port.protocol() == Some(Protocol::Tcp)
     };
     instance
         .port_list()

@@ -16,7 +16,7 @@ mod views;
 use std::{collections::BTreeMap, time::Instant};
 
 use catalog::{
-    Author, CatalogState, ClaimState, LocalHost, Now, Port, PortAccess, Protocol, Service,
+    CatalogState, ClaimState, LocalHost, Now, Port, PortAccess, Protocol, RecordAuthor, Service,
     Snapshot, Status, Timestamp,
 };
 
@@ -99,7 +99,9 @@ fn now() -> Now {
 fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a Service>) -> CatalogState {
     let mut state = CatalogState::new(own, "test");
     for service in services {
-        state.apply(service.clone(), Author::Own, now()).unwrap();
+        state
+            .apply(service.clone(), RecordAuthor::Own, now())
+            .unwrap();
     }
     state
 }
@@ -107,12 +109,12 @@ fn state<'a>(own: &str, services: impl IntoIterator<Item = &'a Service>) -> Cata
 /// Replaces the record of an instance by a newer one.
 fn announce(state: &mut CatalogState, mut record: Service) {
     record.updated = seconds(1_001 + i128::from(state.snapshot().version));
-    state.apply(record, Author::Own, now()).unwrap();
+    state.apply(record, RecordAuthor::Own, now()).unwrap();
 }
 
 fn derive(router: &mut Router, state: &CatalogState, host: &LocalHost) -> Routes {
     router.set_host(host);
-    router.follow(state.snapshot()).clone()
+    router.apply_snapshot(state.snapshot()).clone()
 }
 
 fn hostnames(endpoints: &[Endpoint]) -> Vec<&str> {
@@ -163,7 +165,7 @@ fn loopback_address_is_routed_on_its_own_host_only() {
     assert_eq!(reasons(&routed), excluded);
 
     let mut router = Router::for_host_at([127, 0, 0, 1].into());
-    let routed = router.follow(&snapshot(&services));
+    let routed = router.apply_snapshot(&snapshot(&services));
     assert_eq!(routed.by_port[&80].endpoints.len(), 4);
 }
 
@@ -177,7 +179,11 @@ fn host_internal_address_is_routed_on_its_own_host_only() {
         at("there", "4", "10.0.0.4"),
     ]);
     let mut router = Router::default();
-    let count = |router: &mut Router| router.follow(&snapshot).by_port[&80].endpoints.len();
+    let count = |router: &mut Router| {
+        router.apply_snapshot(&snapshot).by_port[&80]
+            .endpoints
+            .len()
+    };
     assert_eq!(count(&mut router), 4);
     // Docker starts after the agent, and is removed again.
     let without_docker = LocalHost {
@@ -186,7 +192,7 @@ fn host_internal_address_is_routed_on_its_own_host_only() {
         ..LocalHost::default()
     };
     let with_docker = LocalHost {
-        inner: [[172, 17, 0, 1].into()].into(),
+        bridge_addresses: [[172, 17, 0, 1].into()].into(),
         ..without_docker.clone()
     };
     for (host, routed) in [
@@ -218,8 +224,8 @@ fn port_used_by_the_host_is_redirected_or_left_alone() {
     let mut router = Router::default();
     let mut listens = |host: &LocalHost| {
         router.set_host(host);
-        let routes = router.follow(&snapshot);
-        [80, 81, 82, 83, 84].map(|port| routes.by_port[&port].placement.fallback())
+        let routes = router.apply_snapshot(&snapshot);
+        [80, 81, 82, 83, 84].map(|port| routes.by_port[&port].placement.fallback_interception())
     };
     let [direct, redirected] = [Intake::Direct, Intake::Redirected].map(Some);
     let first_redirected = [redirected, redirected, direct, redirected, direct];

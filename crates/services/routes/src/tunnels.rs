@@ -108,12 +108,12 @@ impl From<NextHop> for Destination {
 
 impl Destination {
     /// Address of the instance, as its own host sees it.
-    pub fn instance(self) -> SocketAddr {
+    pub fn instance_address(self) -> SocketAddr {
         self.tunnel.map_or(self.address, |tunnel| tunnel.address)
     }
 
     /// Address of the tunnel, if there is one.
-    pub fn via(self) -> Option<SocketAddr> {
+    pub fn tunnel_address(self) -> Option<SocketAddr> {
         self.tunnel.map(|_| self.address)
     }
 }
@@ -162,7 +162,7 @@ impl TunnelTarget {
 
     /// Returns where this host connects to reach a port on another host: the port itself, or a
     /// tunnel.
-    pub(super) fn destination(
+    pub(super) fn remote_destination(
         self,
         access: PortAccess,
         service: &Service,

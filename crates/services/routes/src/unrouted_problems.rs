@@ -3,7 +3,7 @@
 use catalog::Port;
 use problem::Problem;
 
-use super::{Exclusion, ExclusionReason, data_homes, instance_address::is_loopback};
+use super::{ExclusionReason, RouteExclusion, data_homes, instance_address::is_loopback};
 
 /// Returns the problem of a service whose instances are all backups.
 pub fn only_backups_problem(service: &str) -> Problem {
@@ -16,14 +16,14 @@ pub fn only_backups_problem(service: &str) -> Problem {
 
 /// The reason why a proxy without tunnels cannot reach a private port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PrivatePort {
+pub enum PrivatePortReason {
     /// The container does not publish this port.
     Unpublished(u16),
     /// The port is only published on a loopback address.
     OnLoopback,
 }
 
-impl PrivatePort {
+impl PrivatePortReason {
     /// Classifies the private port that a record has at `ip` and `port`.
     pub fn classify(ip: &str, port: u16) -> Self {
         match ip.parse().is_ok_and(|ip| is_loopback(&ip)) {
@@ -33,7 +33,7 @@ impl PrivatePort {
     }
 
     /// Adds cause and remedy to the proxy's problem.
-    pub fn explain(self, problem: Problem) -> Problem {
+    pub fn add_cause_and_remedy(self, problem: Problem) -> Problem {
         match self {
             Self::Unpublished(port) => problem
                 .because(format!("port {port} of its container is not published"))
@@ -47,10 +47,10 @@ impl PrivatePort {
     }
 }
 
-impl Exclusion {
+impl RouteExclusion {
     /// Converts the exclusion to a problem. Unless data is at risk, it is only a warning: every
     /// host reports it, but only the instance's own host can fix it.
-    pub fn problem(&self) -> Problem {
+    pub fn to_problem(&self) -> Problem {
         let (service, host, port) = (&self.service, &self.hostname, self.service_port);
         let mut command = "";
         let remedy = match &self.reason {

@@ -11,7 +11,7 @@ use problem::Reporter;
 use tokio::sync::watch;
 
 use super::{
-    Exclusion, Router, Routes, data_homes::split_data_problems, only_backups_problem,
+    RouteExclusion, Router, Routes, data_homes::split_data_problems, only_backups_problem,
     project_problems,
 };
 
@@ -32,10 +32,10 @@ pub struct View {
 
 impl View {
     /// The only entry of `pending_steps` until the writer has published a view.
-    pub const START: &'static str = "start";
+    pub const PENDING_START: &'static str = "start";
     /// The entry of `pending_steps` while this host's copy of the catalog may be stale, because it
     /// is waiting for changes from a cluster member.
-    pub const CHANGES: &'static str = "changes from a member";
+    pub const PENDING_CATALOG_SYNC: &'static str = "changes from a member";
 
     /// Returns the initial state, without records.
     pub fn empty(hostname: &str, cluster_name: &str) -> Self {
@@ -58,7 +58,7 @@ impl View {
             routes: Arc::default(),
             host: Arc::default(),
             is_routing: false,
-            pending_steps: vec![Self::START],
+            pending_steps: vec![Self::PENDING_START],
         }
     }
 }
@@ -92,7 +92,7 @@ impl RouteDeriver {
 
     /// Makes the deriver log problems only at `debug` level. For guests, which cannot fix the
     /// cluster's problems.
-    pub fn quiet(mut self) -> Self {
+    pub fn with_quiet_logging(mut self) -> Self {
         for reporter in [&mut self.exclusions, &mut self.backups, &mut self.projects] {
             reporter.make_quiet();
         }
@@ -108,9 +108,13 @@ impl RouteDeriver {
     /// backup-only services as problems.
     pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
         self.router.set_host(host);
-        let newest = self.router.follow(snapshot);
+        let newest = self.router.apply_snapshot(snapshot);
         let mut problems = split_data_problems(&newest.named, host);
-        problems.extend(project_problems::problems(host, &newest.named, snapshot));
+        problems.extend(project_problems::local_project_problems(
+            host,
+            &newest.named,
+            snapshot,
+        ));
         self.projects.set(problems);
         let current = &self.routes;
         // The first routes count as new even without a port: the data plane waits for them.
@@ -130,7 +134,7 @@ impl RouteDeriver {
         if !is_unchanged {
             if current.excluded != newest.excluded {
                 self.exclusions
-                    .set(newest.excluded.iter().map(Exclusion::problem));
+                    .set(newest.excluded.iter().map(RouteExclusion::to_problem));
             }
             self.number += 1;
             self.routes = Arc::new(Routes {

@@ -38,13 +38,15 @@ impl PlacementFlags {
         let listen = match placement {
             PortPlacement::Unserved => Listen::Never,
             PortPlacement::External => Listen::Ceded,
-            _ if placement.fallback() == Some(Intake::Redirected) => Listen::Redirected,
+            _ if placement.fallback_interception() == Some(Intake::Redirected) => {
+                Listen::Redirected
+            }
             _ => Listen::Direct,
         };
         Self {
             listen,
             is_private,
-            is_steered: placement.preferred() == Some(Intake::Steered),
+            is_steered: placement.preferred_interception() == Some(Intake::Steered),
             is_withheld: placement.needs_builtin() && listen == Listen::Direct && !is_private,
         }
     }

@@ -24,7 +24,7 @@ const CONNECTIONS_MAX: usize = 256;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which the socket is reopened after a failure, or after another process has removed
 /// it.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const SOCKET_REOPEN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Accepts connections forever, and forwards their requests to the lock holder task.
 pub(super) async fn serve(
@@ -34,7 +34,8 @@ pub(super) async fn serve(
 ) {
     let mut reporter = Reporter::default();
     loop {
-        let Err(error) = accept(&directory, &requests_tx, &callers, &mut reporter).await;
+        let Err(error) =
+            accept_connections(&directory, &requests_tx, &callers, &mut reporter).await;
         let problem = Problem::warning(
             "compose",
             "migrations and other Compose jobs cannot start, because the agent cannot open its lock socket",
@@ -48,11 +49,11 @@ pub(super) async fn serve(
          another directory and restart the agent",
         );
         reporter.set([problem]);
-        sleep(CHECK_INTERVAL).await;
+        sleep(SOCKET_REOPEN_INTERVAL).await;
     }
 }
 
-async fn accept(
+async fn accept_connections(
     directory: &Path,
     requests_tx: &mpsc::Sender<locks::HolderRequest>,
     callers: &StandInCallers,
@@ -60,7 +61,7 @@ async fn accept(
 ) -> io::Result<Infallible> {
     let mut listener = job_lock::listen(directory)?;
     reporter.set([]);
-    let (mut connections, mut checks) = (FuturesUnordered::new(), interval(CHECK_INTERVAL));
+    let (mut connections, mut checks) = (FuturesUnordered::new(), interval(SOCKET_REOPEN_INTERVAL));
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {

@@ -11,11 +11,11 @@ use sys::text::{format_list, truncate_list};
 use crate::schema::ClusterProblems;
 
 /// Maximum number of services named in one message.
-const NAMED_MAX: usize = 8;
+const SERVICES_NAMED_MAX: usize = 8;
 
 /// Adds warnings about unfinished deploys and stopped services to `document`, skipping containers
 /// that match `is_reported`. Returns the projects whose deploy is in progress or unfinished.
-pub(super) fn report<'a>(
+pub(super) fn add_deploy_warnings<'a>(
     statuses: &[&'a ServiceStatus],
     is_reported: &dyn Fn(&str) -> bool,
     is_dropped: &dyn Fn(&ServiceStatus) -> bool,
@@ -117,7 +117,7 @@ fn describe_revisions(statuses: &[&ServiceStatus]) -> String {
             .map(|(state, hosts)| format!("{state} on {}", format_list(hosts)));
         format!("{service} runs {}", Vec::from_iter(states).join(" and "))
     });
-    truncate_list(Vec::from_iter(sentences), NAMED_MAX).join("; ")
+    truncate_list(Vec::from_iter(sentences), SERVICES_NAMED_MAX).join("; ")
 }
 
 fn not_running_warning(

@@ -11,10 +11,10 @@ use deploy_state::ServiceStatus;
 use super::host_report::HostReport;
 
 /// The reports of some hosts, each with the name of its host.
-pub(super) type Reports<'a> = [(&'a str, &'a HostReport)];
+pub(super) type HostReports<'a> = [(&'a str, &'a HostReport)];
 
 /// Whether the project of `status` no longer uses the host that reported it.
-pub(super) fn is_dropped(status: &ServiceStatus, reports: &Reports<'_>) -> bool {
+pub(super) fn is_dropped(status: &ServiceStatus, reports: &HostReports<'_>) -> bool {
     let known_to = |host: &str| {
         let of_host = reports.iter().filter(|(name, _)| *name == host);
         let mut projects = of_host.flat_map(|(_, report)| &report.projects);
@@ -28,7 +28,7 @@ pub(super) fn is_dropped(status: &ServiceStatus, reports: &Reports<'_>) -> bool 
 }
 
 /// Whether none of a host's `statuses` has a running container in the project of `status`.
-pub(super) fn is_idle(status: &ServiceStatus, statuses: &[ServiceStatus]) -> bool {
+pub(super) fn has_no_running_container(status: &ServiceStatus, statuses: &[ServiceStatus]) -> bool {
     let mut of_project = statuses
         .iter()
         .filter(|other| other.project == status.project);
@@ -39,11 +39,13 @@ pub(super) fn is_idle(status: &ServiceStatus, statuses: &[ServiceStatus]) -> boo
 /// projects that no longer use the host.
 pub(super) fn current_statuses<'a>(
     report: &'a HostReport,
-    reports: &Reports<'_>,
+    reports: &HostReports<'_>,
 ) -> Vec<&'a ServiceStatus> {
     let all = report.statuses.iter();
-    all.filter(|status| !(is_dropped(status, reports) && is_idle(status, &report.statuses)))
-        .collect()
+    all.filter(|status| {
+        !(is_dropped(status, reports) && has_no_running_container(status, &report.statuses))
+    })
+    .collect()
 }
 
 #[cfg(test)]

@@ -9,21 +9,21 @@ use problem::Problem;
 use sys::text::format_list_up_to;
 
 /// An instance that stopped within this time before its host left counts as lost with the host.
-const LEAVE_WINDOW: Duration = Duration::from_secs(10);
+const STOP_BEFORE_LEAVE_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of hosts to report, and of services named for each.
-const HOSTS_MAX: usize = 16;
-const SERVICES_MAX: usize = 4;
+const HOSTS_REPORTED_MAX: usize = 16;
+const SERVICES_NAMED_MAX: usize = 4;
 
 /// Returns one problem for each host that left with the last instances of a service. The problem
 /// clears when the host returns, its services run elsewhere, or the catalog forgets them.
-pub(super) fn problems(catalog: &Snapshot) -> Vec<Problem> {
+pub(super) fn left_host_problems(catalog: &Snapshot) -> Vec<Problem> {
     let mut by_name = None;
     let left = catalog.departed.values().filter(|host| !host.is_dead());
     let problems = left.filter_map(|host| {
         let mut lost = Vec::new();
         for record in catalog.hosts.get(&*host.name)?.services() {
-            if record.updated < host.since.minus(LEAVE_WINDOW)
-                || !is_service(record)
+            if record.updated < host.since.minus(STOP_BEFORE_LEAVE_WINDOW)
+                || !has_project_or_service_port(record)
                 || lost.contains(&&record.name)
             {
                 continue;
@@ -47,15 +47,15 @@ pub(super) fn problems(catalog: &Snapshot) -> Vec<Problem> {
             .about(&host.name)
             .because(format!(
                 "it had the last instances of {}",
-                format_list_up_to(lost, SERVICES_MAX)
+                format_list_up_to(lost, SERVICES_NAMED_MAX)
             ))
             .fix("run `sidecar doctor` on that host, or start these services on another host")
             .run("sidecar members")
         })
     });
-    problems.take(HOSTS_MAX).collect()
+    problems.take(HOSTS_REPORTED_MAX).collect()
 }
 
-fn is_service(record: &Service) -> bool {
+fn has_project_or_service_port(record: &Service) -> bool {
     record.traits.is_in_project() || record.port_list().iter().any(|port| port.service_port > 0)
 }

@@ -12,7 +12,7 @@ use crate::schema::{ClusterProblem, ClusterProblems};
 pub(super) const HOST_PROBLEMS_MAX: usize = 32;
 const CLUSTER_PROBLEMS_MAX: usize = 256;
 /// Maximum number of hosts named in one message.
-const NAMED_MAX: usize = 4;
+const HOSTS_NAMED_MAX: usize = 4;
 
 #[derive(Debug)]
 pub(super) enum HostResponse {
@@ -31,8 +31,11 @@ pub(super) fn merge_reports(
 ) -> ClusterProblems {
     let hosts_with = |is_wanted: fn(&HostResponse) -> bool| {
         let hosts = answers.iter().filter(|(_, answer)| is_wanted(answer));
-        Some(format_list_up_to(hosts.map(|(host, _)| host), NAMED_MAX))
-            .filter(|hosts| !hosts.is_empty())
+        Some(format_list_up_to(
+            hosts.map(|(host, _)| host),
+            HOSTS_NAMED_MAX,
+        ))
+        .filter(|hosts| !hosts.is_empty())
     };
     let (mut reports, mut running) = (Vec::new(), Vec::new());
     for (host, answer) in answers {
@@ -69,7 +72,8 @@ pub(super) fn merge_reports(
             .flat_map(|(_, report)| &report.problems)
             .any(|problem| problem.subject == id)
     };
-    let in_transition = differences::report(&statuses, &is_reported, &is_dropped, &mut document);
+    let in_transition =
+        differences::add_deploy_warnings(&statuses, &is_reported, &is_dropped, &mut document);
     running.retain(|(_, release)| !in_transition.contains(&&*release.image.project));
     releases::report_mismatches(&running, now, &mut document);
     if let Some(hosts) = hosts_with(|answer| {

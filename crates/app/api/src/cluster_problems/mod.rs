@@ -28,7 +28,7 @@ use cluster_state::{
     member_meta,
     peer_query::{self, QueryTopic},
 };
-use deploy_state::{DEPLOY_TIMEOUT, DeployStore, ENGINE_TIMEOUT, ServiceStatus};
+use deploy_state::{DOCKER_TIMEOUT, DOCKER_TIMEOUT_DURING_DEPLOY, DeployStore, ServiceStatus};
 use docker::DockerClient;
 use futures_util::future::join_all;
 use memberlist::{Handle, JoinErrorKind};
@@ -44,7 +44,7 @@ use tokio::{
 use self::{host_report::HostReport, merge::HostResponse, releases::Release};
 use crate::{
     audience::Audience,
-    explain::Engine,
+    explain::DockerSettings,
     schema::{ClusterProblems, encode},
 };
 
@@ -52,7 +52,7 @@ use crate::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of service statuses in a host's report. Services that differ from their last
 /// deploy come first.
-const STATUSES_MAX: usize = 256;
+const SERVICE_STATUSES_MAX: usize = 256;
 /// The merged response is cached for this time multiplied by the number of hosts. As a result, the
 /// rate of queries to members does not grow with the number of clients or hosts.
 const CACHE_TTL_PER_HOST: Duration = Duration::from_millis(40);
@@ -88,7 +88,7 @@ impl ProblemReader {
     pub async fn load(
         gossip: Handle,
         views_rx: watch::Receiver<Arc<View>>,
-        engine: Option<Engine>,
+        engine: Option<DockerSettings>,
         directory: StateDirectory,
     ) -> Self {
         let docker = engine.map(|engine| DockerClient::new(engine.endpoint, engine.resolver));
@@ -107,11 +107,11 @@ impl ProblemReader {
             if project.is_some() {
                 None
             } else {
-                self.deploys.images().await
+                self.deploys.running_images().await
             }
         };
         let (images, statuses) =
-            tokio::join!(images, self.deploys.compare(project, ENGINE_TIMEOUT));
+            tokio::join!(images, self.deploys.compare(project, DOCKER_TIMEOUT));
         let records = self.deploys.records().await;
         let releases = images.zip(statuses.as_ref()).map(|(images, statuses)| {
             images
@@ -121,8 +121,8 @@ impl ProblemReader {
         });
         let mut statuses = statuses.unwrap_or_default();
         statuses.sort_by_key(|status| status.difference.is_none() && status.warning.is_none());
-        statuses.truncate(STATUSES_MAX);
-        let problems = problem::current()
+        statuses.truncate(SERVICE_STATUSES_MAX);
+        let problems = problem::current_problems()
             .into_iter()
             .take(question.problems.min(merge::HOST_PROBLEMS_MAX));
         let conceal = |problem: Problem| match problem.headline {
@@ -146,11 +146,13 @@ impl ProblemReader {
         if let Some((document, _)) = latest.as_ref().filter(|(_, end)| Instant::now() < *end) {
             return document.clone();
         }
-        let (mut problems, hosts) = self.collect().await;
+        let (mut problems, hosts) = self.collect_reports().await;
         let catalog = self.views_rx.borrow().catalog.clone();
-        problems
-            .problems
-            .extend(left_hosts::problems(&catalog).into_iter().map(Into::into));
+        problems.problems.extend(
+            left_hosts::left_host_problems(&catalog)
+                .into_iter()
+                .map(Into::into),
+        );
         let document = encode(&problems);
         *latest = Some((
             document.clone(),
@@ -160,7 +162,7 @@ impl ProblemReader {
     }
 
     /// Queries all members and merges their reports. Also returns the number of hosts.
-    async fn collect(&self) -> (ClusterProblems, usize) {
+    async fn collect_reports(&self) -> (ClusterProblems, usize) {
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let mut members = self.gossip.members();
         members.retain(|member| member.name != own_name && member_meta::is_agent(&member.meta));
@@ -191,27 +193,31 @@ impl ProblemReader {
 
     /// Returns a project's deploy status on this host and, with `asks_peers`, on the other hosts of
     /// its deploy that respond. Returns `None` if the local Docker daemon does not respond.
-    pub(crate) async fn compare(
+    pub(crate) async fn project_deploy_status(
         &self,
         project: &str,
         asks_peers: bool,
     ) -> Option<Vec<ServiceStatus>> {
         let peers = async {
             if asks_peers {
-                self.ask_peers_of(project).await
+                self.query_project_peers(project).await
             } else {
                 Vec::new()
             }
         };
-        let (own, peers) = tokio::join!(self.deploys.compare(Some(project), DEPLOY_TIMEOUT), peers);
+        let (own, peers) = tokio::join!(
+            self.deploys
+                .compare(Some(project), DOCKER_TIMEOUT_DURING_DEPLOY),
+            peers
+        );
         let of_peers = peers.into_iter().flat_map(|(_, report)| report.statuses);
         Some(own?.into_iter().chain(of_peers).collect())
     }
 
     /// Returns the deploy status of all projects on this host. If a project has no running
     /// container here, its other hosts are asked whether this host was removed from the project.
-    pub(crate) async fn own_statuses(&self) -> Vec<ServiceStatus> {
-        let statuses = self.deploys.compare(None, ENGINE_TIMEOUT).await;
+    pub(crate) async fn local_deploy_statuses(&self) -> Vec<ServiceStatus> {
+        let statuses = self.deploys.compare(None, DOCKER_TIMEOUT).await;
         let own = HostReport {
             statuses: statuses.unwrap_or_default(),
             projects: self.deploys.project_hosts(None).await,
@@ -219,10 +225,14 @@ impl ProblemReader {
         };
         let missing = own.statuses.iter().filter(|status| {
             status.persistent_difference().is_some()
-                && dropped_hosts::is_idle(status, &own.statuses)
+                && dropped_hosts::has_no_running_container(status, &own.statuses)
         });
         let projects = BTreeSet::from_iter(missing.map(|status| status.project.as_str()));
-        let asked = Vec::from_iter(projects.into_iter().map(|name| self.ask_peers_of(name)));
+        let asked = Vec::from_iter(
+            projects
+                .into_iter()
+                .map(|name| self.query_project_peers(name)),
+        );
         let peers = Vec::from_iter(join_all(asked).await.into_iter().flatten());
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let mut reports = Vec::from_iter(peers.iter().map(|(host, report)| (&**host, report)));
@@ -233,7 +243,7 @@ impl ProblemReader {
 
     /// Queries the other hosts of a project's last deploy. Returns the name and report of each one
     /// that responds.
-    async fn ask_peers_of(&self, project: &str) -> Vec<(String, HostReport)> {
+    async fn query_project_peers(&self, project: &str) -> Vec<(String, HostReport)> {
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let known = self.deploys.project_hosts(Some(project)).await.pop();
         let hosts = known.unwrap_or_default().of_last_deploy;
@@ -253,13 +263,13 @@ impl ProblemReader {
 
 #[cfg(test)]
 mod tests {
-    use sys::release_fixtures::{assert_messages_survive, gossip};
+    use sys::release_fixtures::{assert_messages_survive, gossip_messages};
 
     use super::*;
 
     #[test]
     fn messages_of_releases_are_read_and_written_whole() {
-        assert_messages_survive::<ProblemsQuery>(gossip("problems-question"));
-        assert_messages_survive::<HostReport>(gossip("problems-answer"));
+        assert_messages_survive::<ProblemsQuery>(gossip_messages("problems-question"));
+        assert_messages_survive::<HostReport>(gossip_messages("problems-answer"));
     }
 }

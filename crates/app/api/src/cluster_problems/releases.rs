@@ -13,7 +13,7 @@ use sys::text::{format_list_up_to, truncate_list};
 use crate::{durations::format_duration, schema::ClusterProblems};
 
 /// Maximum number of services, and of hosts, named in one message.
-const NAMED_MAX: usize = 3;
+const NAMES_PER_MESSAGE_MAX: usize = 3;
 
 /// The image and revision of a service on one host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -138,10 +138,14 @@ fn find_mismatches(
         if !texts.is_empty() {
             texts.insert(0, latest.describe(latest_host, now));
             names.push(*name);
-            description.get_or_insert_with(|| truncate_list(texts, NAMED_MAX).join("; "));
+            description
+                .get_or_insert_with(|| truncate_list(texts, NAMES_PER_MESSAGE_MAX).join("; "));
         }
     }
-    Some((format_list_up_to(names, NAMED_MAX), description?))
+    Some((
+        format_list_up_to(names, NAMES_PER_MESSAGE_MAX),
+        description?,
+    ))
 }
 
 #[cfg(test)]

@@ -1,15 +1,15 @@
 //! Explanation steps for a service with the load-balancing labels `Sticky`, `SidecarBackup` or
 //! `OnUnhealthy`.
 
-use catalog::Sticky;
+use catalog::StickyMode;
 use problem::{Finding, Problem};
 use sys::text::format_list_up_to;
 
-use super::{ExplainContext, LISTED_MAX};
+use super::{ExplainContext, LIST_ITEMS_MAX};
 use crate::schema::{Endpoint, Host, HostKind, HostState, Instance, Route};
 
 /// Version prefixes of the releases that do not support the load-balancing labels.
-const OLDER_VERSIONS: [&str; 3] = ["0.1.", "0.2.", "0.3."];
+const VERSIONS_WITHOUT_BALANCING: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
 /// Reports the effect of the load-balancing labels on a route.
 pub(super) fn route_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
@@ -17,18 +17,18 @@ pub(super) fn route_steps(route: &Route, world: &ExplainContext) -> Vec<Finding>
         return Vec::new();
     };
     let mut steps = Vec::new();
-    if let Some(sticky) = balancing.sticky.as_deref().and_then(Sticky::parse) {
+    if let Some(sticky) = balancing.sticky.as_deref().and_then(StickyMode::parse) {
         let means = match &sticky {
-            Sticky::OwnCookie => "a cookie of the proxy".to_owned(),
-            Sticky::Cookie(name) => format!("the cookie {name}"),
-            Sticky::Header(name) => format!("the header {name}"),
-            Sticky::Client => "its address".to_owned(),
+            StickyMode::OwnCookie => "a cookie of the proxy".to_owned(),
+            StickyMode::Cookie(name) => format!("the cookie {name}"),
+            StickyMode::Header(name) => format!("the header {name}"),
+            StickyMode::Client => "its address".to_owned(),
         };
         steps.push(Finding::ok(
             "sticky",
             format!("{means} keeps a client with one instance, on every host"),
         ));
-        if let Sticky::Cookie(name) = &sticky
+        if let StickyMode::Cookie(name) = &sticky
             && is_session_cookie(name)
         {
             let lost = Problem::warning(
@@ -47,7 +47,7 @@ pub(super) fn route_steps(route: &Route, world: &ExplainContext) -> Vec<Finding>
             .filter(|instance| instance.sticky != balancing.sticky)
             .peekable();
         if differing.peek().is_some() {
-            let ids = format_list_up_to(differing.map(|instance| &instance.id), LISTED_MAX);
+            let ids = format_list_up_to(differing.map(|instance| &instance.id), LIST_ITEMS_MAX);
             let mixed =
                 Problem::warning("sticky", format!("Sticky={sticky} also applies to {ids}"))
                     .because("the oldest instance with the label decides")
@@ -86,7 +86,7 @@ pub(super) fn route_steps(route: &Route, world: &ExplainContext) -> Vec<Finding>
             "connections are closed when their instance fails, or becomes a standby",
         ));
     }
-    steps.extend(older_hosts(world));
+    steps.extend(outdated_hosts_step(world));
     steps
 }
 
@@ -94,7 +94,7 @@ pub(super) fn route_steps(route: &Route, world: &ExplainContext) -> Vec<Finding>
 /// backup that gets all traffic.
 pub(super) fn instance_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let mut steps = Vec::new();
-    for route in routes_of(instance, world).take(LISTED_MAX) {
+    for route in routes_of(instance, world).take(LIST_ITEMS_MAX) {
         if instance.backup && contains_instance(&route.endpoints, instance) {
             let serving = Problem::warning("backup", "it is a backup, and gets all traffic");
             steps.push(serving.because("no primary is healthy").into());
@@ -141,10 +141,10 @@ fn is_session_cookie(cookie: &str) -> bool {
     cookie.contains("sess") || cookie == "io" || last_word == Some("sid")
 }
 
-fn older_hosts(world: &ExplainContext) -> Option<Finding> {
+fn outdated_hosts_step(world: &ExplainContext) -> Option<Finding> {
     let is_older = |host: &&Host| {
         host.kind == HostKind::GoSidecar
-            || OLDER_VERSIONS
+            || VERSIONS_WITHOUT_BALANCING
                 .iter()
                 .any(|older| host.agent_version.starts_with(older))
     };
@@ -159,7 +159,7 @@ fn older_hosts(world: &ExplainContext) -> Option<Finding> {
             "hosts",
             format!(
                 "Sticky, SidecarBackup and OnUnhealthy have no effect on {}",
-                format_list_up_to(names, LISTED_MAX)
+                format_list_up_to(names, LIST_ITEMS_MAX)
             ),
         )
         .because("agents before 0.4.0 send their clients to any healthy instance")
@@ -179,6 +179,6 @@ fn describe_endpoints(endpoints: &[Endpoint]) -> String {
         endpoints
             .iter()
             .map(|endpoint| format!("{} at {}", endpoint.id, endpoint.hostname)),
-        LISTED_MAX,
+        LIST_ITEMS_MAX,
     )
 }

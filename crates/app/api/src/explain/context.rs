@@ -6,23 +6,23 @@ use std::{
     time::Duration,
 };
 
-use api_types::selection::{by_id, by_name};
+use api_types::selection::{select_by_id, select_by_name};
 use discovery::{
     SourceName,
-    docker::{ContainerDiagnosis, EngineEndpoint, Naming, diagnose_containers},
+    docker::{ContainerDiagnosis, EngineEndpoint, ServiceNaming, diagnose_containers},
 };
 
 use net::{public_address::is_public, resolver::Resolver};
 use problem::{Code, Finding, Mark, Problem, shell_quote};
 
-use super::{DOCTOR, LISTED_MAX, as_step, port_of};
+use super::{DOCTOR_COMMAND, LIST_ITEMS_MAX, parse_port, problem_to_step};
 use crate::schema::{
     CheckFailures, CheckStatus, Homes, Host, Instance, Local, Overview, Proxy, Route, Routes,
     SourceStatus,
 };
 
 /// Timeout for listing the Docker daemon's containers.
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
+const CONTAINER_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The API responses of one agent. They are fetched one after another, so they may be slightly
 /// inconsistent.
@@ -36,10 +36,10 @@ pub struct ExplainContext {
     pub local: Local,
     pub proxy: Proxy,
     /// Descriptions of the failed health checks of the selected instances on other hosts (see
-    /// [`ExplainContext::select_remote`]).
+    /// [`ExplainContext::select_remote_instances`]).
     pub failures: CheckFailures,
     /// Containers of this host. Needed only if no instance matches the name or ID to explain (see
-    /// [`ExplainContext::is_missing`]).
+    /// [`ExplainContext::is_unknown_subject`]).
     pub containers: Vec<ContainerDiagnosis>,
     /// API port of this agent, which other agents most likely use, too.
     pub api_port: u16,
@@ -49,18 +49,22 @@ pub struct ExplainContext {
 
 /// Settings for querying a host's Docker daemon.
 #[derive(Debug, Clone)]
-pub struct Engine {
+pub struct DockerSettings {
     pub endpoint: EngineEndpoint,
-    pub naming: Naming,
+    pub naming: ServiceNaming,
     pub resolver: Resolver,
 }
 
-impl Engine {
+impl DockerSettings {
     /// Lists all containers. Returns an empty list if the Docker daemon does not respond; the
     /// Docker discovery source already reports that problem.
-    pub async fn containers(&self) -> Vec<ContainerDiagnosis> {
-        let listing =
-            diagnose_containers(&self.endpoint, &self.naming, &self.resolver, ENGINE_TIMEOUT);
+    pub async fn list_containers(&self) -> Vec<ContainerDiagnosis> {
+        let listing = diagnose_containers(
+            &self.endpoint,
+            &self.naming,
+            &self.resolver,
+            CONTAINER_LIST_TIMEOUT,
+        );
         listing.await.unwrap_or_default()
     }
 }
@@ -68,23 +72,23 @@ impl Engine {
 impl ExplainContext {
     /// Returns the instances that match `subject`, the user's argument. It is tried as a service
     /// name first, then as a port, and then as an ID prefix.
-    pub(super) fn select(&self, subject: &str) -> Vec<&Instance> {
+    pub(super) fn select_instances(&self, subject: &str) -> Vec<&Instance> {
         let is_id = self.instances.iter().any(|instance| instance.id == subject);
         // Keep the instances of dead hosts, although they are tombstones. Only removed instances
         // are left out.
         let mut named = Vec::from_iter(self.instances.iter());
         named.retain(|instance| instance.name == subject && !instance.is_removed());
         if named.is_empty() {
-            named = by_name(subject, &self.instances);
+            named = select_by_name(subject, &self.instances);
         }
         if named.is_empty()
-            && port_of(subject).is_none()
+            && parse_port(subject).is_none()
             && let [name] = self.qualified_names(subject)[..]
         {
-            named = self.select(name);
+            named = self.select_instances(name);
         }
-        if is_id || (named.is_empty() && port_of(subject).is_none()) {
-            return by_id(subject, &self.instances);
+        if is_id || (named.is_empty() && parse_port(subject).is_none()) {
+            return select_by_id(subject, &self.instances);
         }
         named
     }
@@ -103,21 +107,25 @@ impl ExplainContext {
     }
 
     /// Returns the selected instances whose health checks run on other hosts.
-    pub fn select_remote(&self, subject: &str) -> Vec<&Instance> {
-        let mut selected = self.select(subject);
-        selected.retain(|instance| !self.is_own(instance));
+    pub fn select_remote_instances(&self, subject: &str) -> Vec<&Instance> {
+        let mut selected = self.select_instances(subject);
+        selected.retain(|instance| !self.is_announced_locally(instance));
         selected
     }
 
     /// Returns whether the subject is a name or an ID that no existing instance has.
-    pub fn is_missing(&self, subject: &str) -> bool {
-        port_of(subject).is_none() && self.select(subject).into_iter().all(Instance::is_gone)
+    pub fn is_unknown_subject(&self, subject: &str) -> bool {
+        parse_port(subject).is_none()
+            && self
+                .select_instances(subject)
+                .into_iter()
+                .all(Instance::is_gone)
     }
 
     /// Returns whether this agent announces the instance. That includes static file entries for
     /// other hosts, which may have no agent.
-    pub(super) fn is_own(&self, instance: &Instance) -> bool {
-        instance.hostname == self.overview.hostname || self.check(instance).is_some()
+    pub(super) fn is_announced_locally(&self, instance: &Instance) -> bool {
+        instance.hostname == self.overview.hostname || self.health_check_of(instance).is_some()
     }
 
     /// Returns whether the agent announces pods, and no containers.
@@ -127,7 +135,7 @@ impl ExplainContext {
     }
 
     /// Returns the agent's health check of the instance, if the agent checks it.
-    pub(super) fn check(&self, instance: &Instance) -> Option<&CheckStatus> {
+    pub(super) fn health_check_of(&self, instance: &Instance) -> Option<&CheckStatus> {
         let check = self.local.checks.get(&instance.id);
         check.filter(|_| !instance.is_gone())
     }
@@ -148,13 +156,13 @@ impl ExplainContext {
     }
 
     /// Returns the problem that says that the agent's whole host is drained.
-    pub(super) fn host_drain(&self) -> Option<&Problem> {
+    pub(super) fn host_drain_problem(&self) -> Option<&Problem> {
         let mut problems = self.local.problems.iter();
         problems.find(|problem| problem.code == Some(Code::HostDrained))
     }
 
     /// Returns the problem that says that other hosts cannot connect to the agent.
-    pub(super) fn unreachable_address(&self) -> Option<&Problem> {
+    pub(super) fn unreachable_address_problem(&self) -> Option<&Problem> {
         let mut problems = self.local.problems.iter();
         problems.find(|problem| problem.part == "address")
     }
@@ -189,7 +197,7 @@ impl ExplainContext {
 
     /// Returns the agent's current problems for a component (`part`) and subject, converted to
     /// explanation steps.
-    pub(super) fn problems(
+    pub(super) fn problem_steps(
         &self,
         (part, subject): (&str, &str),
         step: &str,
@@ -199,17 +207,22 @@ impl ExplainContext {
         let problems =
             problems.filter(|problem| problem.part == part && problem.subject == subject);
         problems
-            .take(LISTED_MAX)
-            .map(|problem| as_step(step, state, problem))
+            .take(LIST_ITEMS_MAX)
+            .map(|problem| problem_to_step(step, state, problem))
             .collect()
     }
 
     /// Returns the agent's current problems for a component (`part`) and `subject` as steps. If
     /// there are none, returns the fallback problem `plain`. In both cases, the steps get their
     /// name and result from `plain`.
-    pub(super) fn registered_or(&self, part: &str, subject: &str, plain: Problem) -> Vec<Finding> {
+    pub(super) fn problem_steps_or(
+        &self,
+        part: &str,
+        subject: &str,
+        plain: Problem,
+    ) -> Vec<Finding> {
         let plain = Finding::from(plain);
-        let problems = self.problems((part, subject), &plain.step, plain.state);
+        let problems = self.problem_steps((part, subject), &plain.step, plain.state);
         match problems.is_empty() {
             true => vec![plain],
             false => problems,
@@ -217,14 +230,14 @@ impl ExplainContext {
     }
 
     /// Returns the explanation steps for the status of a discovery source.
-    pub(super) fn source(&self, name: &str, source: &SourceStatus) -> Vec<Finding> {
+    pub(super) fn discovery_source_steps(&self, name: &str, source: &SourceStatus) -> Vec<Finding> {
         let what = source.describe(name);
         let Some(trouble) = &source.trouble else {
             return vec![Finding::ok("source", what)];
         };
         let part = SourceName::from_name(name).map_or(name, |source| source.component());
         let plain = Problem::warning("source", what).because(trouble);
-        self.registered_or(part, "", plain.run(DOCTOR))
+        self.problem_steps_or(part, "", plain.run(DOCTOR_COMMAND))
     }
 
     /// Returns steps for the peers that this host cannot connect to, limited to those that match
@@ -241,14 +254,14 @@ impl ExplainContext {
             let (own, peer) = (&self.overview.hostname, &path.peer);
             let what = format!("{own} cannot connect to {peer} at {}", path.address);
             let plain = Problem::failed("network", what).because(&path.reason);
-            self.registered_or("network", peer, plain.run(DOCTOR))
+            self.problem_steps_or("network", peer, plain.run(DOCTOR_COMMAND))
         });
         steps.map(|step| Finding { state, ..step }).collect()
     }
 
     /// Reports the containers, pods and files of this host whose problems or discovery diagnostics
     /// mention one of `names`.
-    pub(super) fn diagnostics(&self, names: &[&str]) -> Vec<Finding> {
+    pub(super) fn diagnostic_steps(&self, names: &[&str]) -> Vec<Finding> {
         let is_named = |text: &str| names.iter().any(|name| mentions(text, name));
         let problems = self.local.problems.iter().filter(|problem| {
             let texts = [&problem.subject, &problem.what, &problem.cause];
@@ -259,7 +272,7 @@ impl ExplainContext {
                 && texts.into_iter().any(|text| is_named(text))
         });
         let mut steps: Vec<Finding> = problems
-            .map(|problem| as_step("remark", Mark::Warning, problem))
+            .map(|problem| problem_to_step("remark", Mark::Warning, problem))
             .collect();
         for remarked in &self.local.remarks {
             let (subject, mut problems) = (&remarked.subject, self.local.problems.iter());
@@ -270,7 +283,7 @@ impl ExplainContext {
                 }
             }
         }
-        steps.truncate(LISTED_MAX);
+        steps.truncate(LIST_ITEMS_MAX);
         steps
     }
 }

@@ -5,22 +5,22 @@ use problem::{Finding, Mark, Problem, shell_quote};
 use sys::text::pluralize;
 
 use super::{
-    DOCTOR, ExplainContext, as_step, balancing, build_part, has_failed, loopback,
+    DOCTOR_COMMAND, ExplainContext, balancing, build_part, has_failed, loopback,
     plane::{self, describe_endpoint},
-    port::{conflicting_claims, display_name},
-    project, rejections, unknown, unresponsive_hosts,
+    port::{display_name, port_conflict_steps},
+    problem_to_step, project, rejections, unknown, unresponsive_hosts,
 };
 use crate::{
-    durations::{age, format_duration, format_millis},
+    durations::{format_age, format_duration, format_millis},
     schema::{CheckStatus, Endpoint, HostState, Instance, InstanceStatus, Part, Port, Transport},
 };
 
 pub(super) fn explain(instance: &Instance, world: &ExplainContext) -> Part {
     let mut steps = Vec::new();
-    let is_own = world.is_own(instance);
+    let is_own = world.is_announced_locally(instance);
     if is_own {
         steps.extend(source_steps(instance, world));
-        steps.extend(world.diagnostics(&[&instance.id, &instance.name]));
+        steps.extend(world.diagnostic_steps(&[&instance.id, &instance.name]));
     }
     steps.extend(check_steps(instance, world));
     steps.extend([record_step(instance, world), host_step(instance, world)]);
@@ -30,7 +30,7 @@ pub(super) fn explain(instance: &Instance, world: &ExplainContext) -> Part {
         steps.extend(world.unreachable_peer_steps(Mark::Warning, |_| is_own));
         steps.extend(port_steps(instance, world));
     }
-    steps.extend(project::home_steps(
+    steps.extend(project::data_home_steps(
         &instance.name,
         Some(&instance.hostname),
         world,
@@ -46,7 +46,7 @@ pub(super) fn explain(instance: &Instance, world: &ExplainContext) -> Part {
             "route",
             "under its Compose service name, it still gets connections while no instance is healthy",
         ));
-        steps.extend(instance.claims().map(|claim| {
+        steps.extend(instance.ports_with_service_port().map(|claim| {
             Problem::failed(
                 "route",
                 format!(
@@ -57,11 +57,11 @@ pub(super) fn explain(instance: &Instance, world: &ExplainContext) -> Part {
             .into()
         }));
     } else if !has_failed(&steps) {
-        let claims = instance.claims();
+        let claims = instance.ports_with_service_port();
         steps.extend(claims.flat_map(|claim| route_steps(instance, claim, world)));
-        steps.extend(project::routes(instance, world));
+        steps.extend(project::named_route_steps(instance, world));
     } else {
-        steps.extend(exclusions(instance, world));
+        steps.extend(excluded_port_steps(instance, world));
     }
     steps.extend(unresponsive_hosts::instance_steps(instance, world));
     steps.extend(balancing::instance_steps(instance, world));
@@ -77,12 +77,15 @@ fn source_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     if !instance.is_gone() {
         let sources = world.local.sources.iter();
         return sources
-            .flat_map(|(name, source)| world.source(name, source))
+            .flat_map(|(name, source)| world.discovery_source_steps(name, source))
             .collect();
     }
     let mut containers = world.containers.iter();
     if let Some(container) = containers.find(|container| container.id == instance.id) {
-        return vec![unknown::container(container, &instance.name)];
+        return vec![unknown::unannounced_container_step(
+            container,
+            &instance.name,
+        )];
     }
     let what = "the agent no longer finds this instance";
     let unlisted = Problem::failed("source", what)
@@ -101,8 +104,10 @@ fn kubectl_get(objects: &str, instance: &Instance) -> Option<String> {
 }
 
 fn check_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
-    let Some(check) = world.check(instance) else {
-        if instance.is_gone() || world.is_own(instance) || world.host(&instance.hostname).is_none()
+    let Some(check) = world.health_check_of(instance) else {
+        if instance.is_gone()
+            || world.is_announced_locally(instance)
+            || world.host(&instance.hostname).is_none()
         {
             return Vec::new();
         }
@@ -112,9 +117,9 @@ fn check_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
             Finding::from(world.suggest_remote_explain(instance, elsewhere)).into_passed(),
         ];
     };
-    let result = last_result(instance, check);
+    let result = last_check_result_step(instance, check);
     let state = result.state.max(Mark::Warning);
-    let mut steps = world.problems(("check", &instance.id), "check", state);
+    let mut steps = world.problem_steps(("check", &instance.id), "check", state);
     let texts = steps
         .iter()
         .flat_map(|step| [Some(&step.what), step.cause.as_ref(), step.fix.as_ref()]);
@@ -130,7 +135,7 @@ fn check_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
 }
 
 /// Reports the last result of the instance's health check, and its effect.
-fn last_result(instance: &Instance, check: &CheckStatus) -> Finding {
+fn last_check_result_step(instance: &Instance, check: &CheckStatus) -> Finding {
     let name = format!("{} {}", check.kind, check.args);
     let failed = |what: String| Problem::failed("check", format!("{} {what}", name.trim_end()));
     let watch = format!("sidecar watch --service {}", shell_quote(&instance.name));
@@ -140,7 +145,7 @@ fn last_result(instance: &Instance, check: &CheckStatus) -> Finding {
         return pending.run(watch).into();
     };
     let (times, ago) = (
-        in_a_row(check.in_a_row),
+        format_times_in_a_row(check.in_a_row),
         format_duration(last.ended.elapsed()),
     );
     let took = format_millis(last.took.as_secs_f64() * 1e3);
@@ -156,14 +161,17 @@ fn last_result(instance: &Instance, check: &CheckStatus) -> Finding {
             .run(watch),
         (None, true, Status::Alive) => return Finding::from(passed).into_passed(),
         (None, true, _) => passed
-            .because(format!("it must pass {}", in_a_row(check.rise.into())))
+            .because(format!(
+                "it must pass {}",
+                format_times_in_a_row(check.rise.into())
+            ))
             .run(watch),
         (None, false, Status::Alive) => failure.into_warning(),
         (None, false, _) => failure,
     })
 }
 
-fn in_a_row(times: u64) -> String {
+fn format_times_in_a_row(times: u64) -> String {
     match times {
         1 => "once".to_owned(),
         times => format!("{times} times in a row"),
@@ -173,14 +181,14 @@ fn in_a_row(times: u64) -> String {
 /// Reports the instance's catalog record, as its host announces it.
 fn record_step(instance: &Instance, world: &ExplainContext) -> Finding {
     let (id, hostname, status) = (&instance.id, &instance.hostname, instance.display_status());
-    let updated = age(&instance.updated, &world.overview.now);
+    let updated = format_age(&instance.updated, &world.overview.now);
     if instance.down {
         let down = Problem::failed("record", "it is down");
         return down.because("its host is dead").into();
     }
     let what = format!("its status is {status}, updated {updated} ago");
     let record = Problem::failed("record", what);
-    let is_own = world.is_own(instance);
+    let is_own = world.is_announced_locally(instance);
     let place = match is_own {
         true => String::new(),
         false => format!("on {hostname}"),
@@ -188,7 +196,7 @@ fn record_step(instance: &Instance, world: &ExplainContext) -> Finding {
     let outcome = match instance.status {
         InstanceStatus::Alive => return Finding::from(record).into_passed(),
         InstanceStatus::Draining => {
-            if let Some(drain) = world.host_drain().filter(|_| is_own) {
+            if let Some(drain) = world.host_drain_problem().filter(|_| is_own) {
                 return record.because(&drain.what).run(&drain.command).into();
             }
             let drained = record.because("it was drained by a command").fix(place);
@@ -241,13 +249,13 @@ fn host_step(instance: &Instance, world: &ExplainContext) -> Finding {
     let examine = |problem: Problem| {
         problem
             .fix(format!("check that the machine is running; on {name}"))
-            .run(DOCTOR)
+            .run(DOCTOR_COMMAND)
     };
     let Some(host) = world.host(name) else {
         let what = format!("{name} is not a member of the cluster");
         // An instance's host need not be a member: a static file may name hosts without an agent,
         // and one agent may announce the pods of all Kubernetes nodes.
-        return if world.is_own(instance) {
+        return if world.is_announced_locally(instance) {
             Finding::ok("host", what + "; this host announces its services")
         } else if instance.is_pod() && !instance.is_gone() {
             Finding::ok("host", what + "; another host announces its pods")
@@ -264,13 +272,15 @@ fn host_step(instance: &Instance, world: &ExplainContext) -> Finding {
     };
     let mut what = format!("{name} at {address} {verb} {}", host.state);
     if host.state == HostState::Alive {
-        return match world.unreachable_address() {
-            Some(problem) if world.is_own(instance) => as_step("host", Mark::Warning, problem),
+        return match world.unreachable_address_problem() {
+            Some(problem) if world.is_announced_locally(instance) => {
+                problem_to_step("host", Mark::Warning, problem)
+            }
             _ => Finding::ok("host", what),
         };
     }
     what.push_str(&match &host.last_heard {
-        Some(time) => format!(", last heard {} ago", age(time, &world.overview.now)),
+        Some(time) => format!(", last heard {} ago", format_age(time, &world.overview.now)),
         None => ", its last contact is unknown".to_owned(),
     });
     Finding::from(match host.state {
@@ -286,7 +296,7 @@ fn host_step(instance: &Instance, world: &ExplainContext) -> Finding {
             Problem::failed("host", what)
                 .because("its machine or agent has stopped, or it is unreachable")
                 .fix(format!("if it is gone for good, run `{forget}`; otherwise check that the machine is running, and on {name}"))
-                .run(DOCTOR)
+                .run(DOCTOR_COMMAND)
         }
     })
 }
@@ -294,19 +304,22 @@ fn host_step(instance: &Instance, world: &ExplainContext) -> Finding {
 /// Reports whether the instance has a service port for clients, and the peers that cannot connect
 /// to it.
 fn port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
-    let mut steps: Vec<Finding> = instance.claims().map(claim_step).collect();
-    let claims = instance.claims();
+    let mut steps: Vec<Finding> = instance
+        .ports_with_service_port()
+        .map(port_claim_step)
+        .collect();
+    let claims = instance.ports_with_service_port();
     steps.extend(claims.filter_map(|claim| loopback::tunnel_step([instance], claim.service_port)));
-    steps.extend(project::ports(instance));
+    steps.extend(project::named_port_steps(instance));
     // Only for a local instance: on other hosts, the missing tunnel already shows up as a route
     // exclusion.
-    if world.is_own(instance) && instance.lacks_tunnel() {
+    if world.is_announced_locally(instance) && instance.lacks_tunnel() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")
             .because("its port is not published, and without a gossip key there is no tunnel");
         steps.push(Finding::from(if world.overview.is_single_host() {
             local
-                .fix(keys::problems::INVITE_AND_JOIN)
-                .run(keys::problems::INVITE)
+                .fix(keys::problems::JOIN_OR_CREATE_HINT)
+                .run(keys::problems::INVITE_COMMAND)
         } else {
             local
                 .fix(
@@ -336,12 +349,12 @@ fn port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     for report in reports.filter(|report| report.id == instance.id) {
         let what = format!("{} cannot connect to {}", report.peer, report.endpoint);
         let plain = Problem::warning("ports", what).because(&report.reason);
-        steps.extend(world.registered_or("services", &instance.id, plain.run(DOCTOR)));
+        steps.extend(world.problem_steps_or("services", &instance.id, plain.run(DOCTOR_COMMAND)));
     }
     steps
 }
 
-fn claim_step(claim: &Port) -> Finding {
+fn port_claim_step(claim: &Port) -> Finding {
     let (kind, service_port) = (&claim.kind, claim.service_port);
     let (ip, port) = (&claim.ip, claim.port);
     let private = claim.private.as_ref().map_or("", |_| ", a private port");
@@ -361,7 +374,7 @@ fn claim_step(claim: &Port) -> Finding {
 
 /// Reports the service ports whose routes would exclude the instance even after its other failures
 /// are fixed.
-fn exclusions(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
+fn excluded_port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let excluded = world.routes.excluded.iter();
     let own =
         excluded.filter(|other| other.hostname == instance.hostname && other.id == instance.id);
@@ -371,7 +384,7 @@ fn exclusions(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
         let plain = Problem::warning("route", format!("{port} would not route to it"))
             .because(&exclusion.explanation)
             .run(format!("sidecar explain {port}"));
-        world.registered_or("route", &instance.id, plain)
+        world.problem_steps_or("route", &instance.id, plain)
     });
     steps.collect()
 }
@@ -398,7 +411,7 @@ fn route_steps(instance: &Instance, claim: &Port, world: &ExplainContext) -> Vec
             steps.extend(plane::data_plane_steps(route, world));
             steps.extend(plane::avoided_endpoint_step(route, endpoint, world));
             steps.extend(rejections::rejection_steps(route, world));
-            steps.extend(conflicting_claims(claim, world));
+            steps.extend(port_conflict_steps(claim, world));
             return steps;
         }
         if let Some(standby) = balancing::standby_step(route, instance) {
@@ -417,10 +430,10 @@ fn route_steps(instance: &Instance, claim: &Port, world: &ExplainContext) -> Vec
         exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
     }) {
         let plain = unrouted.because(&exclusion.explanation);
-        return world.registered_or("route", &instance.id, plain);
+        return world.problem_steps_or("route", &instance.id, plain);
     }
     vec![Finding::from(match world.startup_reason() {
-        Some(cause) => unrouted.because(cause).run(DOCTOR),
+        Some(cause) => unrouted.because(cause).run(DOCTOR_COMMAND),
         None => {
             unrouted.because("the instance has just changed, and the agent has not routed it yet")
         }

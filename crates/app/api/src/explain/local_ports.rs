@@ -35,7 +35,10 @@ pub(super) fn local_port_steps(
                 let local = local.unwrap_or_default();
                 Finding::ok(
                     "guest",
-                    format!("{}:{local} routes to {port}", guest::GuestPublisher::BIND),
+                    format!(
+                        "{}:{local} routes to {port}",
+                        guest::GuestPublisher::BIND_ADDRESS
+                    ),
                 )
             }
         });

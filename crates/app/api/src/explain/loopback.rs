@@ -18,7 +18,7 @@ pub(super) fn tunnel_step<'a>(
             && claim.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     };
     let existing = instances.into_iter().filter(|instance| !instance.is_gone());
-    let mut claims = existing.flat_map(Instance::claims);
+    let mut claims = existing.flat_map(Instance::ports_with_service_port);
     let ip = &claims.find(is_tunnel_to_loopback)?.ip;
     let what = format!("other hosts reach a port at {ip} through a tunnel");
     let rule = Problem::warning("loopback", what).because(

@@ -26,30 +26,30 @@ mod unresponsive_hosts;
 use std::collections::BTreeSet;
 
 use problem::{Finding, Mark, Problem};
-use routes::MODE_COMPONENT;
+use routes::PROXY_MODE_PROBLEM_COMPONENT;
 use sys::text::pluralize;
 
 pub use self::{
-    context::{Engine, ExplainContext},
+    context::{DockerSettings, ExplainContext},
     rejections::rejected_clients_warning,
 };
 use crate::schema::{Explanation, Part};
 
 /// Maximum number of instances to explain for one service; only the number of the others is shown.
-const INSTANCES_MAX: usize = 50;
+const INSTANCES_EXPLAINED_MAX: usize = 50;
 /// Maximum number of endpoints, port claims or problems in one list of an explanation.
-const LISTED_MAX: usize = 16;
+const LIST_ITEMS_MAX: usize = 16;
 /// The command that diagnoses a host.
-const DOCTOR: &str = "sidecar doctor";
+const DOCTOR_COMMAND: &str = "sidecar doctor";
 
 /// Explains the instances or the port that the subject selects.
 pub fn explain(subject: &str, world: &ExplainContext) -> Explanation {
-    let selected = world.select(subject);
-    let mut parts = match (selected.as_slice(), port_of(subject)) {
+    let selected = world.select_instances(subject);
+    let mut parts = match (selected.as_slice(), parse_port(subject)) {
         ([], Some(port)) => vec![port::explain(port, world)],
         ([], None) => vec![unknown::explain(subject, world)],
         (selected, _) => {
-            let first = selected.iter().take(INSTANCES_MAX);
+            let first = selected.iter().take(INSTANCES_EXPLAINED_MAX);
             first
                 .map(|selected| instance::explain(selected, world))
                 .collect()
@@ -59,10 +59,14 @@ pub fn explain(subject: &str, world: &ExplainContext) -> Explanation {
         parts[0].steps.insert(0, stale.into());
     }
     if let Some(first) = selected.first() {
-        let modes = world.problems((MODE_COMPONENT, &first.name), MODE_COMPONENT, Mark::Warning);
+        let modes = world.problem_steps(
+            (PROXY_MODE_PROBLEM_COMPONENT, &first.name),
+            PROXY_MODE_PROBLEM_COMPONENT,
+            Mark::Warning,
+        );
         parts[0].steps.extend(modes);
     }
-    if let more @ 1.. = selected.len().saturating_sub(INSTANCES_MAX) {
+    if let more @ 1.. = selected.len().saturating_sub(INSTANCES_EXPLAINED_MAX) {
         let what = format!("this explanation omits {}", pluralize(more, "instance"));
         let omitted = Problem::warning("more", what)
             .fix("specify one by its ID; to list the IDs")
@@ -86,7 +90,7 @@ pub fn explain(subject: &str, world: &ExplainContext) -> Explanation {
     }
 }
 
-fn port_of(subject: &str) -> Option<u16> {
+fn parse_port(subject: &str) -> Option<u16> {
     subject.parse().ok().filter(|port| *port != 0)
 }
 
@@ -108,7 +112,7 @@ fn has_failed(steps: &[Finding]) -> bool {
 }
 
 /// Converts a registered problem to an explanation step.
-fn as_step(step: &str, state: Mark, problem: &Problem) -> Finding {
+fn problem_to_step(step: &str, state: Mark, problem: &Problem) -> Finding {
     Finding {
         step: step.to_owned(),
         state,

@@ -4,10 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use drivers::kernel::KernelState;
 use problem::{Finding, Mark, Problem, shell_quote};
-use routes::{Intake, PrivatePort};
+use routes::{Intake, PrivatePortReason};
 use sys::text::pluralize;
 
-use super::{DOCTOR, ExplainContext, LISTED_MAX, local_ports};
+use super::{DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, local_ports};
 use crate::schema::{Endpoint, Mode, PlaneKind, ProxyPort, Route};
 
 /// Reports whether the data plane of this host serves a route.
@@ -21,8 +21,8 @@ pub(super) fn data_plane_steps(route: &Route, world: &ExplainContext) -> Vec<Fin
     // Even with another data plane (such as HAProxy or Envoy), the built-in proxy serves UDP
     // routes, private routes, and any ports that the other data plane does not take.
     let other = external_plane_error(plane, world)
-        .filter(|_| route.mode != Mode::Udp && !needs_builtin(route));
-    let mut steps = match (listener(route, world), other) {
+        .filter(|_| route.mode != Mode::Udp && !needs_builtin_proxy(route));
+    let mut steps = match (proxy_port_of(route, world), other) {
         _ if *plane == PlaneKind::None => {
             let absent = Problem::warning("proxy", "this host has no data plane")
                 .because("SIDECAR_PROXY is none, so only other hosts and proxies serve the port")
@@ -52,22 +52,26 @@ pub(super) fn data_plane_steps(route: &Route, world: &ExplainContext) -> Vec<Fin
             let plain = Problem::failed("proxy", what).because(
                 cause.unwrap_or("the port is not open yet, so try again in a few seconds"),
             );
-            world.registered_or("services", &port.to_string(), plain.run(DOCTOR))
+            world.problem_steps_or("services", &port.to_string(), plain.run(DOCTOR_COMMAND))
         }
         (None, Some(None)) => vec![Finding::ok("proxy", format!("{plane} serves {at}"))],
         (None, Some(Some(trouble))) => {
             let plain = Problem::failed("proxy", format!("{plane} does not serve {at} correctly"));
-            world.registered_or(plane.as_str(), "", plain.because(trouble).run(DOCTOR))
+            world.problem_steps_or(
+                plane.as_str(),
+                "",
+                plain.because(trouble).run(DOCTOR_COMMAND),
+            )
         }
         (None, None) => {
             let plain = Problem::failed("proxy", format!("no data plane listens on {at}"))
                 .because("the data plane has not applied the route yet")
                 .fix("try again in a few seconds; if the problem remains");
-            world.registered_or("proxy", "", plain.run(DOCTOR))
+            world.problem_steps_or("proxy", "", plain.run(DOCTOR_COMMAND))
         }
     };
-    if matches!(route.mode, Mode::Tcp | Mode::Udp) && !needs_builtin(route) {
-        steps.extend(kernel_fault(world));
+    if matches!(route.mode, Mode::Tcp | Mode::Udp) && !needs_builtin_proxy(route) {
+        steps.extend(kernel_error_steps(world));
     }
     steps
 }
@@ -78,22 +82,26 @@ fn unpublished_port_steps(route: &Route, world: &ExplainContext) -> Vec<Finding>
     let instances = world.instances.iter();
     let serving =
         instances.filter(|instance| instance.name == route.service && instance.is_alive());
-    let ports = serving.flat_map(|instance| instance.claims().map(move |port| (instance, port)));
+    let ports = serving.flat_map(|instance| {
+        instance
+            .ports_with_service_port()
+            .map(move |port| (instance, port))
+    });
     let private = ports.filter(|(_, port)| {
         route.mode != Mode::Udp && port.service_port == route.service_port && port.private.is_some()
     });
-    let problems = private.take(LISTED_MAX).map(|(instance, port)| {
+    let problems = private.take(LIST_ITEMS_MAX).map(|(instance, port)| {
         let (service, hostname) = (&instance.name, &instance.hostname);
         let what = format!("`sidecar haproxy-api` does not serve {service} at {hostname}");
         let problem = Problem::warning("proxy", what);
-        PrivatePort::classify(&port.ip, port.port)
-            .explain(problem)
+        PrivatePortReason::classify(&port.ip, port.port)
+            .add_cause_and_remedy(problem)
             .into()
     });
     problems.collect()
 }
 
-fn needs_builtin(route: &Route) -> bool {
+fn needs_builtin_proxy(route: &Route) -> bool {
     route.private || route.balancing.is_some()
 }
 
@@ -117,7 +125,7 @@ fn external_plane_error<'a>(
     }
 }
 
-fn listener<'a>(route: &Route, world: &'a ExplainContext) -> Option<&'a ProxyPort> {
+fn proxy_port_of<'a>(route: &Route, world: &'a ExplainContext) -> Option<&'a ProxyPort> {
     let ports = match route.mode {
         Mode::Udp => &world.proxy.udp_ports,
         _ => &world.proxy.ports,
@@ -130,21 +138,21 @@ fn listener<'a>(route: &Route, world: &'a ExplainContext) -> Option<&'a ProxyPor
 }
 
 /// Reports an error of the kernel data plane as a warning, since the port still works.
-fn kernel_fault(world: &ExplainContext) -> Vec<Finding> {
+fn kernel_error_steps(world: &ExplainContext) -> Vec<Finding> {
     let kernel = world.local.kernel.as_ref();
     let Some(trouble) = kernel.and_then(|kernel| kernel.trouble.as_ref()) else {
-        return world.problems(("kernel", ""), "kernel", Mark::Warning);
+        return world.problem_steps(("kernel", ""), "kernel", Mark::Warning);
     };
     let plain = Problem::warning(
         "kernel",
         "kernel (BPF) load balancing is unavailable; using the built-in proxy",
     );
-    world.registered_or("kernel", "", plain.because(trouble).run(DOCTOR))
+    world.problem_steps_or("kernel", "", plain.because(trouble).run(DOCTOR_COMMAND))
 }
 
 /// Reports how many connections the kernel data plane has routed to each endpoint. Also reports a
 /// failing HAProxy that runs beside the built-in proxy; its template may open the same port.
-pub(super) fn details(route: &Route, world: &ExplainContext) -> Vec<Finding> {
+pub(super) fn kernel_and_haproxy_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
     let port = route.service_port;
     let mut steps = Vec::new();
     let kernel = world.local.kernel.as_ref();
@@ -163,7 +171,7 @@ pub(super) fn details(route: &Route, world: &ExplainContext) -> Vec<Finding> {
         }
         steps.push(Finding::ok("kernel", what));
     }
-    let relayed = listener(route, world).filter(|_| !needs_builtin(route));
+    let relayed = proxy_port_of(route, world).filter(|_| !needs_builtin_proxy(route));
     if let (Some(Some(trouble)), Some(_)) =
         (external_plane_error(&PlaneKind::Haproxy, world), relayed)
     {
@@ -182,7 +190,7 @@ pub(super) fn avoided_endpoint_step(
     routed: &Endpoint,
     world: &ExplainContext,
 ) -> Option<Finding> {
-    let listener = listener(route, world).filter(|_| route.mode != Mode::Udp)?;
+    let listener = proxy_port_of(route, world).filter(|_| route.mode != Mode::Udp)?;
     let Endpoint { address, via, .. } = routed;
     let endpoint = listener.endpoints.iter().find(|endpoint| {
         endpoint.address == *address && endpoint.via == *via && endpoint.avoided

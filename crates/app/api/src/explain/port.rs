@@ -4,7 +4,7 @@ use problem::{Finding, Mark, Problem, shell_quote};
 use sys::text::format_list;
 
 use super::{
-    ExplainContext, LISTED_MAX, balancing, build_part, loopback,
+    ExplainContext, LIST_ITEMS_MAX, balancing, build_part, loopback,
     plane::{self, describe_endpoint},
     rejections, unresponsive_hosts,
 };
@@ -14,20 +14,22 @@ pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
     let mut routes = world.routes.routes.iter().chain(&world.routes.udp_routes);
     let route = routes.find(|route| route.service_port == port);
     let mut steps = route
-        .map(|route| endpoints(route, world))
+        .map(|route| endpoint_steps(route, world))
         .unwrap_or_default();
     let excluded = world.routes.excluded.iter();
     let excluded: Vec<_> = excluded
         .filter(|exclusion| exclusion.service_port == port)
         .collect();
-    let listed = excluded.iter().take(LISTED_MAX);
+    let listed = excluded.iter().take(LIST_ITEMS_MAX);
     steps.extend(listed.flat_map(|exclusion| exclusion_steps(exclusion, world)));
     let claims = world.instances.iter().filter(|instance| {
-        instance.claims().any(|claim| claim.service_port == port)
+        instance
+            .ports_with_service_port()
+            .any(|claim| claim.service_port == port)
             && !instance.is_alive()
             && (!instance.is_gone() || route.is_none())
     });
-    let claims: Vec<&Instance> = claims.take(LISTED_MAX).collect();
+    let claims: Vec<&Instance> = claims.take(LIST_ITEMS_MAX).collect();
     for instance in &claims {
         let what = format!(
             "{} is {}",
@@ -44,7 +46,7 @@ pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
         steps.extend(unresponsive_hosts::route_steps(route));
         steps.extend(balancing::route_steps(route, world));
         steps.extend(plane::data_plane_steps(route, world));
-        steps.extend(plane::details(route, world));
+        steps.extend(plane::kernel_and_haproxy_steps(route, world));
         steps.extend(rejections::rejection_steps(route, world));
         return build_part(format!("service port {port} of {}", route.service), steps);
     }
@@ -70,8 +72,8 @@ pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
             no_route.because("no instance with this service port is Alive")
         }
         None => {
-            steps.extend(real_port(port, world));
-            steps.extend(world.diagnostics(&[&port.to_string()]));
+            steps.extend(instance_port_hint(port, world));
+            steps.extend(world.diagnostic_steps(&[&port.to_string()]));
             let claim = match world.has_pods() {
                 true => "create a Service of type NodePort with the label ServiceName and port ",
                 false => "start a container with the label ServicePort_<its port>=",
@@ -88,14 +90,14 @@ pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
 
 /// Reports the instances of other services that are excluded because they claim the same service
 /// port.
-pub(super) fn conflicting_claims(claim: &Port, world: &ExplainContext) -> Vec<Finding> {
+pub(super) fn port_conflict_steps(claim: &Port, world: &ExplainContext) -> Vec<Finding> {
     let excluded = world.routes.excluded.iter();
     let rivals = excluded.filter(|other| {
         other.reason == RouteObstacle::PortOwned
             && other.service_port == claim.service_port
             && (other.protocol == Transport::Udp) == (claim.kind == Transport::Udp)
     });
-    let listed = rivals.take(LISTED_MAX);
+    let listed = rivals.take(LIST_ITEMS_MAX);
     listed
         .flat_map(|rival| exclusion_steps(rival, world))
         .collect()
@@ -105,7 +107,7 @@ fn exclusion_steps(exclusion: &Exclusion, world: &ExplainContext) -> Vec<Finding
     let (service, id, hostname) = (&exclusion.service, &exclusion.id, &exclusion.hostname);
     let what = format!("{service} {id} at {hostname} is excluded");
     let plain = Problem::warning("excluded", what).because(&exclusion.explanation);
-    world.registered_or("route", id, plain.run(explain_command(id)))
+    world.problem_steps_or("route", id, plain.run(explain_command(id)))
 }
 
 fn explain_command(id: &str) -> String {
@@ -118,7 +120,7 @@ pub(super) fn display_name(instance: &Instance) -> String {
 }
 
 /// Reports the endpoints of a route, and which of them the clients of this host use.
-fn endpoints(route: &Route, world: &ExplainContext) -> Vec<Finding> {
+fn endpoint_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
     let (port, service, mode) = (route.service_port, &route.service, &route.mode);
     let (endpoints, reserve) = (&route.endpoints, &route.reserve);
     let name = |endpoint: &Endpoint| {
@@ -143,7 +145,7 @@ fn endpoints(route: &Route, world: &ExplainContext) -> Vec<Finding> {
 
 /// Reports an instance whose own listening port is `port`, in case the user mistook that for its
 /// service port.
-fn real_port(port: u16, world: &ExplainContext) -> Option<Finding> {
+fn instance_port_hint(port: u16, world: &ExplainContext) -> Option<Finding> {
     let listens = |instance: &&Instance| instance.ports.iter().any(|real| real.port == port);
     let mut listening = world.instances.iter().filter(listens);
     let instance = listening.find(|instance| !instance.is_gone())?;

@@ -3,20 +3,20 @@
 //! (the container that forwards that name to other hosts).
 
 use problem::{Finding, Mark, Problem};
-use routes::{DATA_COMPONENT, REDEPLOY_REMEDY, restore_advice};
+use routes::{DATA_PROBLEM_COMPONENT, REDEPLOY_REMEDY, restore_advice};
 use sys::text::{format_list_up_to, format_timestamp_millis, pluralize};
 
 use super::{
-    DOCTOR, ExplainContext, LISTED_MAX, balancing, local_ports, plane::describe_endpoint,
-    rejections,
+    DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, balancing, local_ports,
+    plane::describe_endpoint, rejections,
 };
 use crate::{
-    durations::age,
+    durations::format_age,
     schema::{Endpoint, Instance, InstanceStatus, Mode, Port, Route, RouteObstacle, Transport},
 };
 
 /// Reports the ports at which the other services of its project reach an instance.
-pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
+pub(super) fn named_port_steps(instance: &Instance) -> Vec<Finding> {
     let Some(project) = &instance.project else {
         return Vec::new();
     };
@@ -24,11 +24,13 @@ pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
         None => "it declares no port, and its agent has seen none that other containers can reach"
             .to_owned(),
         Some(_) => {
-            let addresses = instance.named_ports().map(|port| address(instance, port));
+            let addresses = instance
+                .named_ports()
+                .map(|port| format_named_port(instance, port));
             format!(
                 "project {} calls it at {}",
                 project.name,
-                format_list_up_to(addresses, LISTED_MAX)
+                format_list_up_to(addresses, LIST_ITEMS_MAX)
             )
         }
     };
@@ -37,7 +39,7 @@ pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
 
 /// Reports a stateful service's home (the host that holds its data), and any further copies of the
 /// data on other hosts. A further copy is a failure if it is on `host`, because it gets no traffic.
-pub(super) fn home_steps(
+pub(super) fn data_home_steps(
     service: &str,
     host: Option<&str>,
     world: &ExplainContext,
@@ -48,7 +50,7 @@ pub(super) fn home_steps(
             "its home is {} since {} ({} ago): {}",
             home.host,
             format_timestamp_millis(&home.since),
-            age(&home.since, &world.overview.now),
+            format_age(&home.since, &world.overview.now),
             home.reason.explanation()
         );
         let mut instances = world.instances.iter();
@@ -69,7 +71,7 @@ pub(super) fn home_steps(
                 .fix(restore_advice(service))
                 .into(),
         });
-        steps.extend(world.problems((DATA_COMPONENT, ""), "data", Mark::Warning));
+        steps.extend(world.problem_steps((DATA_PROBLEM_COMPONENT, ""), "data", Mark::Warning));
     }
     let mut excluded = world.routes.excluded.iter();
     let is_second_copy = excluded.any(|exclusion| {
@@ -82,8 +84,8 @@ pub(super) fn home_steps(
     } else {
         Mark::Warning
     };
-    steps.extend(world.problems((DATA_COMPONENT, service), "data", state));
-    steps.extend(world.problems(("compose", service), "data", Mark::Warning));
+    steps.extend(world.problem_steps((DATA_PROBLEM_COMPONENT, service), "data", state));
+    steps.extend(world.problem_steps(("compose", service), "data", Mark::Warning));
     steps
 }
 
@@ -101,15 +103,16 @@ pub(super) fn serves_as_fallback(instance: &Instance, world: &ExplainContext) ->
 
 /// Reports whether this host routes to the instance's named ports (those that its Compose project
 /// reaches by service name).
-pub(super) fn routes(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
-    let ports = instance.named_ports().take(LISTED_MAX);
-    let mut steps = Vec::from_iter(ports.flat_map(|port| route(instance, port, world)));
+pub(super) fn named_route_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
+    let ports = instance.named_ports().take(LIST_ITEMS_MAX);
+    let mut steps =
+        Vec::from_iter(ports.flat_map(|port| steps_for_named_port(instance, port, world)));
     if steps.is_empty() {
         return steps;
     }
     let stand_in = world.proxy.stand_ins.get(&instance.name);
     if let (Some(guest), None) = (&world.overview.guest, stand_in) {
-        let ports = instance.named_ports().take(LISTED_MAX);
+        let ports = instance.named_ports().take(LIST_ITEMS_MAX);
         let served = |port: &Port| {
             local_ports::local_port_steps(
                 guest,
@@ -123,7 +126,7 @@ pub(super) fn routes(instance: &Instance, world: &ExplainContext) -> Vec<Finding
         ));
         return steps;
     }
-    steps.extend(world.problems(("compose", ""), "stand-in", Mark::Failed));
+    steps.extend(world.problem_steps(("compose", ""), "stand-in", Mark::Failed));
     steps.push(match stand_in {
         Some(ports) => Finding::ok(
             "stand-in",
@@ -146,8 +149,8 @@ pub(super) fn routes(instance: &Instance, world: &ExplainContext) -> Vec<Finding
     steps
 }
 
-fn route(instance: &Instance, port: &Port, world: &ExplainContext) -> Vec<Finding> {
-    let address = address(instance, port);
+fn steps_for_named_port(instance: &Instance, port: &Port, world: &ExplainContext) -> Vec<Finding> {
+    let address = format_named_port(instance, port);
     let is_instance = |hostname: &str, id: &str| hostname == instance.hostname && id == instance.id;
     let is_endpoint = |endpoint: &&Endpoint| is_instance(&endpoint.hostname, &endpoint.id);
     let route = world.routes.named_routes.iter().find(|route| {
@@ -177,7 +180,7 @@ fn route(instance: &Instance, port: &Port, world: &ExplainContext) -> Vec<Findin
     }
     let unrouted = Problem::failed("route", format!("{address} does not route to it"));
     let unrouted = unrouted.because(world.startup_reason().unwrap_or_default());
-    world.registered_or("route", &instance.id, unrouted.run(DOCTOR))
+    world.problem_steps_or("route", &instance.id, unrouted.run(DOCTOR_COMMAND))
 }
 
 /// Warns if a route is in mode http, but the clients that use it through this host's stand-in
@@ -191,7 +194,7 @@ fn wrong_mode_step(route: &Route, world: &ExplainContext) -> Option<Finding> {
 }
 
 /// Formats a named port as `db:5432` or `dns:53/udp`.
-fn address(instance: &Instance, port: &Port) -> String {
+fn format_named_port(instance: &Instance, port: &Port) -> String {
     let service = instance.short_name().unwrap_or_default();
     let suffix = if port.kind == Transport::Udp {
         "/udp"

@@ -6,25 +6,29 @@ use std::collections::BTreeSet;
 use catalog::GuestScope;
 use discovery::docker::ContainerDiagnosis;
 use problem::{Finding, Mark, Problem, shell_quote};
-use sys::text::{format_list_up_to, suggest::similar};
+use sys::text::{format_list_up_to, suggest::similar_names};
 
-use super::{DOCTOR, ExplainContext, LISTED_MAX, as_step, build_part, project};
+use super::{DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, build_part, problem_to_step, project};
 use crate::schema::Part;
 
 pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
-    if let Some(ambiguous) = candidates(subject, world) {
+    if let Some(ambiguous) = ambiguous_subject_problem(subject, world) {
         return build_part(format!("{subject:?}"), vec![ambiguous.into()]);
     }
     let is_meant = |candidate: &&ContainerDiagnosis| {
         [&*candidate.name, &candidate.service, &candidate.id].contains(&subject)
     };
-    let containers = world.containers.iter().filter(is_meant).take(LISTED_MAX);
-    let mut steps = world.diagnostics(&[subject]);
+    let containers = world
+        .containers
+        .iter()
+        .filter(is_meant)
+        .take(LIST_ITEMS_MAX);
+    let mut steps = world.diagnostic_steps(&[subject]);
     // Order the steps: first the containers with a reason for not being announced, then the
     // discovery diagnostics, then the containers that should be announced (the diagnostics say more
     // about those).
     let (absent, present): (Vec<_>, Vec<_>) = containers
-        .map(|related| container(related, subject))
+        .map(|related| unannounced_container_step(related, subject))
         .partition(|step| step.state == Mark::Failed);
     let is_container = !absent.is_empty() || !present.is_empty();
     steps.splice(0..0, absent);
@@ -32,7 +36,7 @@ pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
     let is_explained = !steps.is_empty();
     let sources = world.local.sources.iter();
     let sources = sources.filter(|(_, source)| source.trouble.is_some());
-    steps.extend(sources.flat_map(|(name, source)| world.source(name, source)));
+    steps.extend(sources.flat_map(|(name, source)| world.discovery_source_steps(name, source)));
     let mut names = Vec::from_iter(world.instances.iter().map(|instance| &*instance.name));
     names.sort_unstable();
     names.dedup();
@@ -42,7 +46,7 @@ pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
         .guest
         .as_ref()
         .map(|guest| GuestScope(guest.only.clone()));
-    let record = match similar(subject, &names).as_slice() {
+    let record = match similar_names(subject, &names).as_slice() {
         _ if only
             .as_ref()
             .is_some_and(|only| !only.allows_name(subject, true)) =>
@@ -74,7 +78,7 @@ pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
         }
         [] if world.local.sources.is_empty() => record
             .because("no service has a similar name, and this host has no discovery source")
-            .run(DOCTOR),
+            .run(DOCTOR_COMMAND),
         [] => record
             .because("no service has a similar name")
             .fix("check that the container runs and has the labels of a service")
@@ -98,9 +102,9 @@ pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
     for service in [subject]
         .into_iter()
         .chain(services.filter(is_short_name))
-        .take(LISTED_MAX)
+        .take(LIST_ITEMS_MAX)
     {
-        steps.extend(project::home_steps(service, None, world));
+        steps.extend(project::data_home_steps(service, None, world));
     }
     build_part(format!("{subject:?}"), steps)
 }
@@ -117,7 +121,7 @@ fn is_in_known_project(subject: &str, world: &ExplainContext) -> bool {
 
 /// Lists the services that `subject` may mean, if it names a project, or a service of several
 /// projects.
-fn candidates(subject: &str, world: &ExplainContext) -> Option<Problem> {
+fn ambiguous_subject_problem(subject: &str, world: &ExplainContext) -> Option<Problem> {
     let (mut names, mut fault) = (
         world.qualified_names(subject),
         "several projects have this service",
@@ -136,22 +140,25 @@ fn candidates(subject: &str, world: &ExplainContext) -> Option<Problem> {
         fault = "this is a project name; its services";
     }
     let command = format!("sidecar explain {}", shell_quote(names.first()?));
-    let problem = Problem::failed("name", fault).because(format_list_up_to(&names, LISTED_MAX));
+    let problem = Problem::failed("name", fault).because(format_list_up_to(&names, LIST_ITEMS_MAX));
     Some(problem.fix("specify one, for example").run(command))
 }
 
 /// Explains why a container of this host is not announced under the expected name.
-pub(super) fn container(container: &ContainerDiagnosis, expected: &str) -> Finding {
+pub(super) fn unannounced_container_step(
+    container: &ContainerDiagnosis,
+    expected: &str,
+) -> Finding {
     let (name, id, service) = (&container.name, &container.id, &container.service);
     if let Some(absence) = &container.absence {
-        return as_step("source", Mark::Failed, absence);
+        return problem_to_step("source", Mark::Failed, absence);
     }
     let what = format!("container {name} ({id}) is running with the service name {service}");
     let running = Problem::warning("source", what);
     Finding::from(match service == expected {
         true => running
             .because("the agent ignores it, or has not discovered it yet")
-            .run(DOCTOR),
+            .run(DOCTOR_COMMAND),
         false => running.run(format!("sidecar explain {}", shell_quote(service))),
     })
 }

@@ -3,13 +3,13 @@
 use catalog::SILENCE_GRACE;
 use problem::{Finding, Problem};
 
-use super::{ExplainContext, LISTED_MAX};
+use super::{ExplainContext, LIST_ITEMS_MAX};
 use crate::schema::{Endpoint, Instance, Route};
 
 /// Reports the instances of a route whose hosts are unresponsive.
 pub(super) fn route_steps(route: &Route) -> impl Iterator<Item = Finding> {
-    let listed = route.silent.iter().take(LISTED_MAX);
-    listed.map(|endpoint| waiting_step(route, endpoint))
+    let listed = route.silent.iter().take(LIST_ITEMS_MAX);
+    listed.map(|endpoint| unresponsive_host_step(route, endpoint))
 }
 
 /// Reports the routes that keep an instance although its host is unresponsive.
@@ -17,12 +17,16 @@ pub(super) fn instance_steps(instance: &Instance, world: &ExplainContext) -> Vec
     let is_instance =
         |endpoint: &&Endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id;
     let routes = world.routes_of(&instance.name);
-    let steps = routes
-        .filter_map(|route| Some(waiting_step(route, route.silent.iter().find(is_instance)?)));
-    steps.take(LISTED_MAX).collect()
+    let steps = routes.filter_map(|route| {
+        Some(unresponsive_host_step(
+            route,
+            route.silent.iter().find(is_instance)?,
+        ))
+    });
+    steps.take(LIST_ITEMS_MAX).collect()
 }
 
-fn waiting_step(route: &Route, Endpoint { id, hostname, .. }: &Endpoint) -> Finding {
+fn unresponsive_host_step(route: &Route, Endpoint { id, hostname, .. }: &Endpoint) -> Finding {
     let is_used_by_all = route
         .endpoints
         .iter()

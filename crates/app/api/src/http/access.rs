@@ -41,12 +41,12 @@ use net::{api_alias::is_api_alias, public_address::is_public};
 use sys::log::log_limiter::LogLimiter;
 
 /// Interval between log lines about wrong tokens from one address.
-const WARN_INTERVAL: Duration = Duration::from_secs(60);
+const WRONG_TOKEN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the warning about a reverse proxy stays active after a request forwarded by one was
 /// treated as local.
 const FORWARDED_WARNING_TTL: Duration = Duration::from_secs(3600);
 /// Longest part of a foreign `Host` that an error message repeats.
-const HOST_CHARS_MAX: usize = 64;
+const ECHOED_HOST_CHARS_MAX: usize = 64;
 
 /// The two ends of a client's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +84,7 @@ fn may_be_public(client: Option<ClientAddresses>) -> bool {
 
 /// The access rules.
 #[derive(Debug)]
-pub struct Access {
+pub struct AccessPolicy {
     tokens_rx: Option<watch::Receiver<Arc<Tokens>>>,
     token_reads: bool,
     closed_to_public: bool,
@@ -147,7 +147,7 @@ pub(super) enum AccessError {
     WrongToken,
 }
 
-impl Access {
+impl AccessPolicy {
     /// `token_reads` requires a token for read requests from other hosts, too. `names` are the
     /// names of this host; `*.NAME` matches all names below `NAME`. Without `tokens_rx`, no token
     /// is ever accepted.
@@ -161,7 +161,7 @@ impl Access {
             token_reads,
             closed_to_public: false,
             names,
-            warnings: Mutex::new(LogLimiter::new(WARN_INTERVAL)),
+            warnings: Mutex::new(LogLimiter::new(WRONG_TOKEN_LOG_INTERVAL)),
             forwarded: Mutex::default(),
         }
     }
@@ -182,14 +182,14 @@ impl Access {
 
     /// Returns the error response for a request, or `None` if it is permitted. The client's
     /// addresses are in the request's extensions; a request without them is treated as remote.
-    pub(super) fn reject(&self, head: &Parts) -> Option<Response> {
+    pub(super) fn rejection_response(&self, head: &Parts) -> Option<Response> {
         let client = head.extensions.get::<ClientAddresses>().copied();
-        self.note_forwarding(client, &head.headers, Instant::now());
+        self.warn_if_forwarded(client, &head.headers, Instant::now());
         let refused = self.authorize(client, head).err()?;
         if refused == AccessError::WrongToken {
             self.log_wrong_token(client);
         }
-        let message = self.explain(&refused, client);
+        let message = self.rejection_message(&refused, client);
         Some(match refused {
             AccessError::Misdirected(_) => error(StatusCode::MISDIRECTED_REQUEST, &message),
             // The header tells the web UI that a token would help (RFC 6750, section 3).
@@ -209,7 +209,12 @@ impl Access {
     /// Raises a warning if a request that a reverse proxy forwarded counts as local, and clears an
     /// expired warning. No timer is needed: reading the warning takes a request, which runs this
     /// check first.
-    fn note_forwarding(&self, client: Option<ClientAddresses>, headers: &HeaderMap, now: Instant) {
+    fn warn_if_forwarded(
+        &self,
+        client: Option<ClientAddresses>,
+        headers: &HeaderMap,
+        now: Instant,
+    ) {
         let mut forwarded = sys::lock(&self.forwarded);
         forwarded.take_if(|(last, _)| *last + FORWARDED_WARNING_TTL < now);
         if is_forwarded(headers) && client.is_some_and(ClientAddresses::is_local) {
@@ -224,10 +229,10 @@ impl Access {
     }
 
     /// Determines whether the client of a permitted request may see unredacted responses.
-    pub(super) fn audience(&self, head: &Parts) -> Audience {
+    pub(super) fn audience_of(&self, head: &Parts) -> Audience {
         let client = head.extensions.get::<ClientAddresses>().copied();
         let token = bearer_token(&head.headers);
-        if client.is_some_and(ClientAddresses::is_local) || self.accepts(token) {
+        if client.is_some_and(ClientAddresses::is_local) || self.accepts_token(token) {
             return Audience::Operator;
         }
         // An unredacted response tells the client that its token was right, so tokens could be
@@ -238,8 +243,8 @@ impl Access {
         Audience::Anonymous
     }
 
-    fn accepts(&self, token: Option<&[u8]>) -> bool {
-        matches!((token, &self.tokens_rx), (Some(token), Some(valid)) if valid.borrow().accept(token))
+    fn accepts_token(&self, token: Option<&[u8]>) -> bool {
+        matches!((token, &self.tokens_rx), (Some(token), Some(valid)) if valid.borrow().accepts(token))
     }
 
     fn log_wrong_token(&self, client: Option<ClientAddresses>) {
@@ -260,10 +265,10 @@ impl Access {
     /// Returns what the client of a request needs to change state. A token in the request is
     /// ignored: the response must not confirm a guess.
     pub(super) fn command_access(&self, head: &Parts) -> CommandAccess {
-        self.without_token(head.extensions.get::<ClientAddresses>().copied())
+        self.command_access_without_token(head.extensions.get::<ClientAddresses>().copied())
     }
 
-    fn without_token(&self, client: Option<ClientAddresses>) -> CommandAccess {
+    fn command_access_without_token(&self, client: Option<ClientAddresses>) -> CommandAccess {
         if client.is_some_and(ClientAddresses::is_local) {
             CommandAccess::Allowed
         } else if self.tokens_rx.is_some() {
@@ -283,7 +288,7 @@ impl Access {
             return Err(AccessError::Origin);
         }
         let token = bearer_token(&head.headers);
-        let has_good_token = self.accepts(token);
+        let has_good_token = self.accepts_token(token);
         // A foreign web page cannot have a token, so a valid one makes the `Host` check
         // unnecessary.
         if permission != Permission::Read && !has_good_token {
@@ -304,7 +309,7 @@ impl Access {
             return Err(token.map_or(AccessError::Forwarded, |_| AccessError::WrongToken));
         }
         let is_for_address = permission != Permission::Change && !self.token_reads;
-        match (self.without_token(client), token) {
+        match (self.command_access_without_token(client), token) {
             (CommandAccess::Allowed, _) => Ok(()),
             (CommandAccess::LocalOnly, _) if is_for_address => Err(AccessError::Closed),
             (CommandAccess::NeedToken, None) if is_for_address => {
@@ -323,17 +328,17 @@ impl Access {
             return Ok(());
         };
         let text = host.to_str().unwrap_or_default();
-        let is_own_name =
-            hosts.next().is_none() && parse_host(text).is_some_and(|host| self.is_own_name(host));
+        let is_own_name = hosts.next().is_none()
+            && parse_host(text).is_some_and(|host| self.names_this_host(host));
         if is_own_name {
             return Ok(());
         }
         Err(AccessError::Misdirected(
-            text.chars().take(HOST_CHARS_MAX).collect(),
+            text.chars().take(ECHOED_HOST_CHARS_MAX).collect(),
         ))
     }
 
-    fn is_own_name(&self, host: HostHeader<'_>) -> bool {
+    fn names_this_host(&self, host: HostHeader<'_>) -> bool {
         let HostHeader::Name(name) = host else {
             return true;
         };
@@ -344,7 +349,7 @@ impl Access {
         })
     }
 
-    fn explain(&self, refused: &AccessError, client: Option<ClientAddresses>) -> String {
+    fn rejection_message(&self, refused: &AccessError, client: Option<ClientAddresses>) -> String {
         let text = match refused {
             AccessError::Misdirected(host) => {
                 let names = match self.needs_token_to_read(client) {

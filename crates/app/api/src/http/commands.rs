@@ -19,10 +19,10 @@ use tokio::sync::oneshot;
 
 use super::{
     Api, MemberCommands,
-    open_connections::await_connections,
-    query::{Query, invalid},
+    open_connections::await_connections_closed,
+    query::{Query, invalid_parameter},
     request_handler::RequestHandler,
-    response::{HandlerResult, JSON, body, go_string, reject},
+    response::{HandlerResult, JSON_CONTENT_TYPE, body, go_json_string, reject},
 };
 use crate::schema::{self, InstanceStatus};
 use cluster_state::{
@@ -35,14 +35,14 @@ use sys::text::values::parse_duration;
 /// Timeout for the agent to accept a command.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for a drain to be written to disk before the response is sent anyway.
-const PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
+const DRAIN_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shortest and longest timeout of a drain.
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(8760 * 3600);
 /// Longest wait for the cluster to confirm a command.
-const WAIT_MAX: Duration = Duration::from_secs(300);
+const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Extra time for the confirmation result, beyond the wait that the client requested.
-const WAIT_SLACK: Duration = Duration::from_secs(5);
+const CONFIRMATION_WAIT_SLACK: Duration = Duration::from_secs(5);
 /// Maximum number of hosts named in an error message.
 const HOSTS_NAMED_MAX: usize = 3;
 
@@ -78,9 +78,13 @@ pub(super) async fn handle_drain(
     let ((timeout, wait), idle) = match api_version {
         ApiVersion::Legacy => ((None, None), None),
         ApiVersion::V2 => {
-            let query = Query::parse(head, parameters(command.undrain))?;
-            let idle = query.duration("idle", WAIT_MAX, "a duration such as 10s, up to 5m")?;
-            (timeout_and_wait(&query)?, idle)
+            let query = Query::parse(head, allowed_query_parameters(command.undrain))?;
+            let idle = query.duration(
+                "idle",
+                CONFIRMATION_WAIT_MAX,
+                "a duration such as 10s, up to 5m",
+            )?;
+            (parse_timeout_and_wait(&query)?, idle)
         }
     };
     let (reply_tx, reply_rx) = oneshot::channel();
@@ -110,64 +114,68 @@ pub(super) async fn handle_drain(
         applied_rx,
     } = outcome
     else {
-        if let Some(job) = handler.find_one_off(&id).await {
+        if let Some(job) = handler.find_one_off_container(&id).await {
             let hostname = api.views_rx.borrow().catalog.hostname.to_string();
-            let document = one_off_result(id, job.service, hostname, wait.is_some());
+            let document = one_off_container_result(id, job.service, hostname, wait.is_some());
             return Ok(match api_version {
                 ApiVersion::Legacy => {
                     legacy_response(&document.id, &document.name, Status::Unknown)
                 }
-                ApiVersion::V2 => body(StatusCode::ACCEPTED, JSON, schema::encode(&document)),
+                ApiVersion::V2 => body(
+                    StatusCode::ACCEPTED,
+                    JSON_CONTENT_TYPE,
+                    schema::encode(&document),
+                ),
             });
         }
         let message = match api_version {
             ApiVersion::Legacy => format!("Not Found - Service ID \"{id}\" not found"),
-            ApiVersion::V2 => explain_not_found(&api.views_rx.borrow().catalog, &id),
+            ApiVersion::V2 => not_found_message(&api.views_rx.borrow().catalog, &id),
         };
         return reject(StatusCode::NOT_FOUND, message);
     };
     // The drain is in force, whether it is saved or not.
-    await_saved(member, kept).await;
+    await_drains_saved(member, kept).await;
     if api_version == ApiVersion::Legacy {
         return Ok(legacy_response(&id, &done.name, done.status));
     }
     // The sender is dropped if the agent stops meanwhile.
-    let applied = tokio::time::timeout(wait.unwrap_or_default() + WAIT_SLACK, async {
+    let applied = tokio::time::timeout(wait.unwrap_or_default() + CONFIRMATION_WAIT_SLACK, async {
         applied_rx?.await.ok()
     });
     let applied = applied.await.ok().flatten();
     let connections = match idle {
-        Some(within) => await_idle(api, &id, within).await,
+        Some(within) => await_no_connections(api, &id, within).await,
         None => None,
     };
     let document = drain_response_body(id, &done, applied, connections);
-    Ok(body(StatusCode::ACCEPTED, JSON, document))
+    Ok(body(StatusCode::ACCEPTED, JSON_CONTENT_TYPE, document))
 }
 
 /// Waits until an instance of this host has no open connections, for at most `within`. Returns the
 /// number of connections still open; `None` if the agent cannot see them.
-async fn await_idle(api: &Api, id: &str, within: Duration) -> Option<usize> {
+async fn await_no_connections(api: &Api, id: &str, within: Duration) -> Option<usize> {
     let view = api.views_rx.borrow().clone();
     let record = view.catalog.service(&view.catalog.hostname, id)?;
     let until = tokio::time::Instant::now() + within;
-    let open = await_connections(&view, std::slice::from_ref(record), until).await;
+    let open = await_connections_closed(&view, std::slice::from_ref(record), until).await;
     open.first()?.as_ref().map(|open| open.len())
 }
 
 /// Waits until this revision of the drain state is saved to disk. Returns `false` if saving fails
 /// or takes too long.
-pub(super) async fn await_saved(member: &MemberCommands, revision: u64) -> bool {
+pub(super) async fn await_drains_saved(member: &MemberCommands, revision: u64) -> bool {
     let mut written_rx = member.drains_written_rx.clone();
     let written = written_rx.wait_for(|written| written.revision >= revision);
-    let written = tokio::time::timeout(PERSIST_TIMEOUT, written).await;
+    let written = tokio::time::timeout(DRAIN_SAVE_TIMEOUT, written).await;
     matches!(written, Ok(Ok(written)) if written.is_saved)
 }
 
 fn legacy_response(id: &str, name: &str, status: Status) -> Response {
     let status = status.to_string().to_uppercase();
     let message = format!("Service \"{name}\" instance \"{id}\" set to {status}");
-    let document = format!("{{\n  \"Message\": {}\n}}", go_string(&message));
-    body(StatusCode::ACCEPTED, JSON, document)
+    let document = format!("{{\n  \"Message\": {}\n}}", go_json_string(&message));
+    body(StatusCode::ACCEPTED, JSON_CONTENT_TYPE, document)
 }
 
 fn drain_response_body(
@@ -195,7 +203,12 @@ fn drain_response_body(
 
 /// Builds the response for a one-off container. No host routes to it, so none has to confirm the
 /// command.
-fn one_off_result(id: String, name: String, hostname: String, waits: bool) -> schema::Commanded {
+fn one_off_container_result(
+    id: String,
+    name: String,
+    hostname: String,
+    waits: bool,
+) -> schema::Commanded {
     schema::Commanded {
         id,
         name,
@@ -210,7 +223,7 @@ fn one_off_result(id: String, name: String, hostname: String, waits: bool) -> sc
 }
 
 /// Explains that the instance is not on this host, and names the hosts that have it.
-fn explain_not_found(snapshot: &Snapshot, id: &str) -> String {
+fn not_found_message(snapshot: &Snapshot, id: &str) -> String {
     let own = &*snapshot.hostname;
     let elsewhere: Vec<&str> = snapshot
         .hosts
@@ -231,7 +244,7 @@ fn explain_not_found(snapshot: &Snapshot, id: &str) -> String {
     )
 }
 
-fn parameters(undrain: bool) -> &'static [&'static str] {
+fn allowed_query_parameters(undrain: bool) -> &'static [&'static str] {
     match undrain {
         true => &["wait"],
         false => &["timeout", "wait", "idle"],
@@ -240,21 +253,24 @@ fn parameters(undrain: bool) -> &'static [&'static str] {
 
 /// Parses the `timeout` and `wait` parameters. Empty and repeated values are rejected, like unknown
 /// parameters: with a mistyped `timeout`, a drain would never end.
-pub(super) fn timeout_and_wait(
+pub(super) fn parse_timeout_and_wait(
     query: &Query,
 ) -> HandlerResult<(Option<Duration>, Option<Duration>)> {
-    let duration = |name, range: RangeInclusive<Duration>, expected| match *query.all(name) {
+    let duration = |name, range: RangeInclusive<Duration>, expected| match *query.values_of(name) {
         [] => Ok(None),
         [text] => match parse_duration(text) {
             Some(duration) if range.contains(&duration) => Ok(Some(duration)),
-            _ => Err(invalid(name, text, expected)),
+            _ => Err(invalid_parameter(name, text, expected)),
         },
-        [_, second, ..] => Err(invalid(name, second, "one value, not two")),
+        [_, second, ..] => Err(invalid_parameter(name, second, "one value, not two")),
     };
     let long = "a duration such as 10m or 1h30m, from 1s to 8760h";
     let short = "a duration such as 30s, up to 5m";
     let timeout = duration("timeout", DRAIN_TIMEOUT_MIN..=DRAIN_TIMEOUT_MAX, long)?;
-    Ok((timeout, duration("wait", Duration::ZERO..=WAIT_MAX, short)?))
+    Ok((
+        timeout,
+        duration("wait", Duration::ZERO..=CONFIRMATION_WAIT_MAX, short)?,
+    ))
 }
 
 #[cfg(test)]
@@ -263,9 +279,9 @@ mod tests {
 
     fn parsed(query: &str, undrain: bool) -> HandlerResult<(Option<Duration>, Option<Duration>)> {
         let request = axum::http::Request::post(format!("/?{query}")).body(());
-        timeout_and_wait(&Query::parse(
+        parse_timeout_and_wait(&Query::parse(
             &request.unwrap().into_parts().0,
-            parameters(undrain),
+            allowed_query_parameters(undrain),
         )?)
     }
 

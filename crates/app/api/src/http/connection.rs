@@ -28,7 +28,7 @@ use super::{
 };
 
 /// Timeout for a request head, and for an idle connection between requests.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a request head, and of the response data buffered for one client beyond the
 /// current body.
 const BUFFER_BYTES_MAX: usize = 16 * 1024;
@@ -60,7 +60,7 @@ pub(super) async fn serve(
             head.extensions
                 .insert(RequestBody::new(axum::body::Body::new(body)));
             let response = if announced > BODY_BYTES_MAX {
-                RequestHandler::too_large(announced, BODY_BYTES_MAX)
+                RequestHandler::body_too_large_response(announced, BODY_BYTES_MAX)
             } else {
                 // Boxed to save memory: hyper reserves space for this future for the whole life of
                 // the connection, and a streaming connection may last for days.
@@ -76,7 +76,7 @@ pub(super) async fn serve(
     let stream = WriteTimeoutStream { stream, stalled };
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
+        .header_read_timeout(REQUEST_HEAD_TIMEOUT)
         .max_buf_size(BUFFER_BYTES_MAX)
         .max_headers(HEADERS_MAX)
         // Go Sidecar's header case, for clients that compare exact bytes.

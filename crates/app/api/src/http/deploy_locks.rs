@@ -14,7 +14,11 @@ use super::{
 use crate::schema::{Turn, TurnOutcome, encode};
 
 /// Makes one attempt to acquire the deploy lock. Repeating the request renews it.
-pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_acquire(
+    member: &MemberCommands,
+    service: String,
+    head: &Parts,
+) -> HandlerResult {
     Query::parse(head, &[])?;
     let (outcome_tx, outcome_rx) = oneshot::channel();
     let request = HolderRequest::DeployLock {
@@ -37,7 +41,11 @@ pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts)
     })
 }
 
-pub(super) async fn end(member: &MemberCommands, service: String, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_release(
+    member: &MemberCommands,
+    service: String,
+    head: &Parts,
+) -> HandlerResult {
     Query::parse(head, &[])?;
     let request = HolderRequest::ReleaseDeployLock(service);
     member

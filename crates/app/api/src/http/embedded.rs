@@ -7,12 +7,12 @@ use flate2::read::DeflateDecoder;
 /// A file that is unpacked at its first use, so an agent that never serves it does not hold it in
 /// memory.
 #[derive(Debug)]
-pub(super) struct Embedded {
+pub(super) struct EmbeddedFile {
     compressed: &'static [u8],
     text: OnceLock<String>,
 }
 
-impl Embedded {
+impl EmbeddedFile {
     pub(super) const fn new(compressed: &'static [u8]) -> Self {
         Self {
             compressed,
@@ -27,18 +27,18 @@ impl Embedded {
     }
 }
 
-impl PartialEq for Embedded {
+impl PartialEq for EmbeddedFile {
     fn eq(&self, other: &Self) -> bool {
         self.compressed == other.compressed
     }
 }
 
-impl Eq for Embedded {}
+impl Eq for EmbeddedFile {}
 
 /// Embeds the file with this name.
 macro_rules! embed {
     ($name:literal) => {
-        Embedded::new(include_bytes!(concat!(env!("OUT_DIR"), "/", $name)))
+        EmbeddedFile::new(include_bytes!(concat!(env!("OUT_DIR"), "/", $name)))
     };
 }
 pub(super) use embed;

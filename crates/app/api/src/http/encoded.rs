@@ -8,7 +8,7 @@ use crate::gzip;
 
 /// Smallest body that is compressed. A smaller one gains little, because the headers and the first
 /// packet make up most of its cost.
-pub(super) const GZIP_FROM_BYTES: usize = 4 * 1024;
+pub(super) const GZIP_BODY_BYTES_MIN: usize = 4 * 1024;
 
 /// The plain and gzipped encodings of a response body, each created on first request.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ impl CachedEncodings {
     /// Returns the encoding that suits a client, if it is cached already. Only large bodies are
     /// compressed.
     pub(super) fn cached(&self, accepts_gzip: bool) -> Option<EncodedBody> {
-        let is_gzipped = self.0[0].get()?.len() >= GZIP_FROM_BYTES && accepts_gzip;
+        let is_gzipped = self.0[0].get()?.len() >= GZIP_BODY_BYTES_MIN && accepts_gzip;
         let bytes = self.0[usize::from(is_gzipped)].get()?.clone();
         Some(EncodedBody { bytes, is_gzipped })
     }

@@ -12,7 +12,7 @@ use routes::{Route, Routes};
 
 /// Settings of the Envoy v1 API. Go Sidecar takes them from its HAProxy settings.
 #[derive(Debug, Clone, Copy)]
-pub struct EnvoyV1 {
+pub struct EnvoyV1Settings {
     /// Address of the listeners.
     pub bind: IpAddr,
     /// Name instances by host name instead of IP address.
@@ -25,11 +25,11 @@ pub struct EnvoyV1 {
 /// Returns the instances of a service at a ServicePort; `None` if `service` has another format than
 /// `NAME:PORT`. A service that no host offers has an empty list. Instances that only the built-in
 /// proxy reaches are left out.
-pub(super) fn registration(
+pub(super) fn registration_json(
     routes: &Routes,
     snapshot: &Snapshot,
     service: &str,
-    settings: EnvoyV1,
+    settings: EnvoyV1Settings,
 ) -> Option<String> {
     let (name, port) = service.rsplit_once(':')?;
     let port: u16 = port.parse().ok()?;
@@ -58,7 +58,7 @@ pub(super) fn registration(
         };
         json!({
             "ip_address": address,
-            "last_check_in": record.map_or_else(String::new, |record| go_time(record.updated)),
+            "last_check_in": record.map_or_else(String::new, |record| format_go_time(record.updated)),
             "port": endpoint.address.port(),
             "revision": record.map_or("", |record| record.version()),
             "service": service,
@@ -72,7 +72,7 @@ pub(super) fn registration(
 }
 
 /// Returns all services at their ServicePorts.
-pub(super) fn clusters(routes: &Routes) -> String {
+pub(super) fn clusters_json(routes: &Routes) -> String {
     let clusters = routes_by_name(routes).into_iter().map(|(name, _, _)| {
         json!({
             "name": name, "type": "sds", "connect_timeout_ms": 500, "lb_type": "round_robin",
@@ -84,7 +84,7 @@ pub(super) fn clusters(routes: &Routes) -> String {
 
 /// Returns the listeners of all services. All modes but http are TCP, including ws, as this API has
 /// no upgrades.
-pub(super) fn listeners(routes: &Routes, settings: EnvoyV1) -> String {
+pub(super) fn listeners_json(routes: &Routes, settings: EnvoyV1Settings) -> String {
     let listeners = routes_by_name(routes).into_iter().map(|(name, port, route)| {
         let filter = match route.mode {
             ProxyMode::Http => json!({
@@ -124,7 +124,7 @@ fn routes_by_name(routes: &Routes) -> Vec<(String, u16, &Arc<Route>)> {
 }
 
 /// Formats a time as Go does: `2026-02-03 09:16:02.418230911 +0000 UTC`.
-fn go_time(time: Timestamp) -> String {
+fn format_go_time(time: Timestamp) -> String {
     let text = time.to_string();
     let text = text.trim_end_matches('Z').replacen('T', " ", 1);
     format!("{text} +0000 UTC")
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
     use crate::http::tests::{recorded_body, recorded_state};
 
-    const SETTINGS: EnvoyV1 = EnvoyV1 {
+    const SETTINGS: EnvoyV1Settings = EnvoyV1Settings {
         bind: IpAddr::V4(Ipv4Addr::new(192, 168, 168, 168)),
         use_hostnames: false,
         entrance: ApiAlias::new(
@@ -178,9 +178,12 @@ mod tests {
         let routes = Routes::from_snapshot(&snapshot);
         for file in ["v1-clusters.json", "v1-clusters-node.json"] {
             let expected = as_set(&recorded(file), "clusters");
-            assert_eq!(as_set(&parsed(clusters(&routes)), "clusters"), expected);
+            assert_eq!(
+                as_set(&parsed(clusters_json(&routes)), "clusters"),
+                expected
+            );
         }
-        let document = parsed(listeners(&routes, SETTINGS));
+        let document = parsed(listeners_json(&routes, SETTINGS));
         let expected = as_set(&recorded("v1-listeners.json"), "listeners");
         assert_eq!(as_set(&document, "listeners"), expected);
         for (service, file) in [
@@ -188,7 +191,8 @@ mod tests {
             ("sick:8091", "v1-registration-sick.json"),
             ("nope:1", "err-registration-unknown.json"),
         ] {
-            let document = parsed(registration(&routes, &snapshot, service, SETTINGS).unwrap());
+            let document =
+                parsed(registration_json(&routes, &snapshot, service, SETTINGS).unwrap());
             let expected = recorded(file);
             assert_eq!(as_set(&document, "hosts"), as_set(&expected, "hosts"));
             for field in ["env", "service"] {
@@ -196,7 +200,7 @@ mod tests {
             }
         }
         for service in ["frontend", "frontend:", "frontend:http"] {
-            let document = registration(&routes, &snapshot, service, SETTINGS);
+            let document = registration_json(&routes, &snapshot, service, SETTINGS);
             assert!(document.is_none(), "{service}");
         }
     }
@@ -210,7 +214,8 @@ mod tests {
         route.endpoints[0].tunnel = Some(routes::TunneledPort { address, tag: 1 });
         route.is_private = true;
         routes.by_port.insert(8080, Arc::new(route));
-        let document = parsed(registration(&routes, &snapshot, "frontend:8080", SETTINGS).unwrap());
+        let document =
+            parsed(registration_json(&routes, &snapshot, "frontend:8080", SETTINGS).unwrap());
         assert_eq!(document["hosts"].as_array().unwrap().len(), count - 1);
     }
 
@@ -218,12 +223,13 @@ mod tests {
     fn this_api_is_registered_at_its_entrance() {
         let snapshot = recorded_state("api-state.json");
         let routes = Routes::from_snapshot(&snapshot);
-        let settings = EnvoyV1 {
+        let settings = EnvoyV1Settings {
             use_hostnames: true,
             entrance: ApiAlias::new(routes.by_port[&8090].endpoints[0].address, 7946),
             ..SETTINGS
         };
-        let document = parsed(registration(&routes, &snapshot, "chat:8090", settings).unwrap());
+        let document =
+            parsed(registration_json(&routes, &snapshot, "chat:8090", settings).unwrap());
         assert_eq!(document["hosts"][0]["ip_address"], "127.168.31.10");
     }
 
@@ -231,15 +237,16 @@ mod tests {
     fn registrations_may_use_hostnames_and_have_go_times() {
         let snapshot = recorded_state("api-state.json");
         let routes = Routes::from_snapshot(&snapshot);
-        let settings = EnvoyV1 {
+        let settings = EnvoyV1Settings {
             use_hostnames: true,
             ..SETTINGS
         };
-        let document = parsed(registration(&routes, &snapshot, "chat:8090", settings).unwrap());
+        let document =
+            parsed(registration_json(&routes, &snapshot, "chat:8090", settings).unwrap());
         assert_eq!(document["hosts"][0]["ip_address"], "web-02");
         let time: Timestamp = "2026-02-03T09:16:02.41823Z".parse().unwrap();
-        assert_eq!(go_time(time), "2026-02-03 09:16:02.41823 +0000 UTC");
-        let empty = parsed(clusters(&Routes::default()));
+        assert_eq!(format_go_time(time), "2026-02-03 09:16:02.41823 +0000 UTC");
+        let empty = parsed(clusters_json(&Routes::default()));
         assert_eq!(empty, json!({ "clusters": [] }));
     }
 }

@@ -11,7 +11,7 @@ use crate::schema::{ForgottenHost, encode};
 
 /// Makes all agents treat a dead host like one that has left. Repeating the request succeeds, and
 /// reaches agents that were unreachable before.
-pub(super) async fn handle(
+pub(super) async fn handle_forget_host(
     api: &Api,
     member: &MemberCommands,
     name: String,
@@ -32,6 +32,6 @@ pub(super) async fn handle(
         );
         return reject(StatusCode::NOT_FOUND, message);
     };
-    let unconfirmed = departures.forget(host).await;
+    let unconfirmed = departures.forget_dead_host(host).await;
     Ok(json(encode(&ForgottenHost { name, unconfirmed })))
 }

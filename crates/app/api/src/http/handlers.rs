@@ -14,8 +14,8 @@ use super::{
     profile,
     request_handler::RequestHandler,
     response::{
-        self, HandlerResult, JSON, PLAIN, Rejection, allow_any_origin, body, empty, error, json,
-        redirect, reject, with_header,
+        self, HandlerResult, JSON_CONTENT_TYPE, Rejection, TEXT_CONTENT_TYPE, allow_any_origin,
+        body, empty, error, json, redirect, reject, with_header,
     },
     response_cache::{CatalogBodyKind, ServiceBodyKind},
     router::{ApiEndpoint, Command, RouteError, resolve},
@@ -25,31 +25,36 @@ use super::{
 use crate::schema::{Ready, encode};
 
 /// Paths with this prefix have errors in JSON.
-const V2: &str = "/api/v2/";
-const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
+const V2_PATH_PREFIX: &str = "/api/v2/";
+const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 impl RequestHandler {
     /// Routes and handles one request.
     pub(super) async fn handle(&self, head: &Parts) -> Response {
         let path = head.uri.path();
         match resolve(&head.method, path) {
-            Ok(target) => match self.api.access.reject(head) {
+            Ok(target) => match self.api.access.rejection_response(head) {
                 Some(denial) => denial,
                 None => {
                     let outcome = self.handle_endpoint(target, head).await;
                     outcome.unwrap_or_else(|Rejection(status, message)| error(status, &message))
                 }
             },
-            Err(RouteError::NotFound) if path.starts_with(V2) => {
-                let message = format!("there is no {path}; {V2}openapi.json lists all paths");
+            Err(RouteError::NotFound) if path.starts_with(V2_PATH_PREFIX) => {
+                let message =
+                    format!("there is no {path}; {V2_PATH_PREFIX}openapi.json lists all paths");
                 error(StatusCode::NOT_FOUND, &message)
             }
-            Err(RouteError::MethodNotAllowed) if path.starts_with(V2) => {
+            Err(RouteError::MethodNotAllowed) if path.starts_with(V2_PATH_PREFIX) => {
                 let message = format!("{path} does not support {}", head.method);
                 error(StatusCode::METHOD_NOT_ALLOWED, &message)
             }
             Err(RouteError::NotFound) => {
-                let response = body(StatusCode::NOT_FOUND, PLAIN, "404 page not found\n");
+                let response = body(
+                    StatusCode::NOT_FOUND,
+                    TEXT_CONTENT_TYPE,
+                    "404 page not found\n",
+                );
                 with_header(response, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
             }
             Err(RouteError::MethodNotAllowed) => empty(StatusCode::METHOD_NOT_ALLOWED),
@@ -63,12 +68,12 @@ impl RequestHandler {
     async fn handle_endpoint(&self, target: ApiEndpoint, head: &Parts) -> HandlerResult {
         let (view, envoy) = (|| self.api.views_rx.borrow().clone(), self.api.envoy_v1);
         Ok(match target {
-            ApiEndpoint::Home => home(),
-            ApiEndpoint::Ui(file) => page(&self.api.page, file, head),
+            ApiEndpoint::Home => redirect_to_ui(),
+            ApiEndpoint::Ui(file) => ui_file_response(&self.api.page, file, head),
             ApiEndpoint::UiIndexRedirect => redirect("./"),
             ApiEndpoint::Servers => {
                 let now = Timestamp::from(SystemTime::now());
-                let page = servers_page::page(&self.document_cache.latest().snapshot, now);
+                let page = servers_page::render_page(&self.document_cache.latest().snapshot, now);
                 body(StatusCode::OK, "text/html", page)
             }
             ApiEndpoint::Services => self.catalog_response(CatalogBodyKind::Services, head).await,
@@ -76,8 +81,10 @@ impl RequestHandler {
                 self.catalog_response(CatalogBodyKind::state_for(head), head)
                     .await
             }
-            ApiEndpoint::OneService(name) => allow_any_origin(self.one_service(&name)),
-            ApiEndpoint::Watch => self.stream(JSON, || Watcher::new(head, &self.document_cache))?,
+            ApiEndpoint::OneService(name) => allow_any_origin(self.one_service_response(&name)),
+            ApiEndpoint::Watch => self.streaming_response(JSON_CONTENT_TYPE, || {
+                Watcher::new(head, &self.document_cache)
+            })?,
             ApiEndpoint::Command(command) => self.handle_command(command, head).await?,
             ApiEndpoint::Preflight => allow_any_origin(empty(StatusCode::OK)),
             ApiEndpoint::UnknownExtension { cross_origin } => {
@@ -91,44 +98,53 @@ impl RequestHandler {
             ApiEndpoint::V2(v2_endpoint) => self.handle_v2(v2_endpoint, head).await?,
             ApiEndpoint::EnvoyRegistration(service) => {
                 let view = view();
-                let document = envoy_v1::registration(&view.routes, &view.catalog, &service, envoy);
+                let document =
+                    envoy_v1::registration_json(&view.routes, &view.catalog, &service, envoy);
                 let message = "Not Found - Unable to split service name and port!";
                 document.map_or_else(|| error(StatusCode::NOT_FOUND, message), json)
             }
-            ApiEndpoint::EnvoyClusters => json(envoy_v1::clusters(&view().routes)),
-            ApiEndpoint::EnvoyListeners => json(envoy_v1::listeners(&view().routes, envoy)),
+            ApiEndpoint::EnvoyClusters => json(envoy_v1::clusters_json(&view().routes)),
+            ApiEndpoint::EnvoyListeners => json(envoy_v1::listeners_json(&view().routes, envoy)),
             ApiEndpoint::Profile => profile::handle_profile(&self.api, head).await?,
             ApiEndpoint::Metrics => body(
                 StatusCode::OK,
-                PROMETHEUS,
-                (self.api.metrics)() + &*problems::metrics(&self.api).await,
+                PROMETHEUS_CONTENT_TYPE,
+                (self.api.metrics)() + &*problems::render_deploy_metrics(&self.api).await,
             ),
             ApiEndpoint::Health => json("{\"status\":\"ok\"}"),
-            ApiEndpoint::Ready => self.ready(),
+            ApiEndpoint::Ready => self.readiness_response(),
         })
     }
 
     async fn handle_command(&self, command: Command, head: &Parts) -> HandlerResult {
         let api = &self.api;
         let member = api
-            .commands()
+            .member_commands()
             .or_else(|refusal| reject(StatusCode::FORBIDDEN, refusal))?;
         match command {
             Command::Drain(drain) => commands::handle_drain(self, member, drain, head).await,
-            Command::ForgetHost(name) => forget::handle(api, member, name, head).await,
+            Command::ForgetHost(name) => forget::handle_forget_host(api, member, name, head).await,
             Command::SetHome(name) => homes::set_home(api, member, name, head).await,
-            Command::ForgetHome(name) => homes::forget(api, member, name, head).await,
-            Command::AcquireDeployLock(name) => deploy_locks::take(member, name, head).await,
-            Command::ReleaseDeployLock(name) => deploy_locks::end(member, name, head).await,
-            Command::TakeHold(name) => holds::take(member, name, head).await,
-            Command::EndHold(name) => holds::end(member, name, head).await,
+            Command::ForgetHome(name) => homes::forget_home(api, member, name, head).await,
+            Command::AcquireDeployLock(name) => {
+                deploy_locks::handle_acquire(member, name, head).await
+            }
+            Command::ReleaseDeployLock(name) => {
+                deploy_locks::handle_release(member, name, head).await
+            }
+            Command::TakeHold(name) => holds::handle_take_hold(member, name, head).await,
+            Command::EndHold(name) => holds::handle_end_hold(member, name, head).await,
             Command::RecordDeploy(name) => {
                 problems::record_legacy_deploy(member, &name, head).await
             }
-            Command::RecordDeployEvent(name) => problems::record_event(member, &name, head).await,
+            Command::RecordDeployEvent(name) => {
+                problems::record_deploy_event(member, &name, head).await
+            }
             Command::DrainHost => host_drain::drain(api, member, head).await,
             Command::UndrainHost => host_drain::undrain(api, member, head).await,
-            Command::ChangeKeys(order) => key_commands::handle(member, order, head).await,
+            Command::ChangeKeys(order) => {
+                key_commands::handle_key_change(member, order, head).await
+            }
             Command::Join => key_commands::join(member, head).await,
             Command::Invite => key_commands::invite(member, head).await,
             Command::InviteGuest => key_commands::invite_guest(member, head).await,
@@ -144,7 +160,7 @@ impl RequestHandler {
         allow_any_origin(response::encoded_json(content, None))
     }
 
-    fn one_service(&self, name: &str) -> Response {
+    fn one_service_response(&self, name: &str) -> Response {
         let documents = self.document_cache.latest();
         let document = documents.service_body(ServiceBodyKind::Listing, name);
         let missing = || {
@@ -156,7 +172,7 @@ impl RequestHandler {
         document.map_or_else(missing, json)
     }
 
-    fn ready(&self) -> Response {
+    fn readiness_response(&self) -> Response {
         let awaited = self.api.ready_rx.borrow().clone();
         if awaited.is_empty() {
             return json(encode(&Ready::Ready));
@@ -167,25 +183,25 @@ impl RequestHandler {
             .flatten();
         let awaited = awaited.into_iter().map(str::to_owned).collect();
         let document = encode(&Ready::Waiting { awaited, trouble });
-        body(StatusCode::SERVICE_UNAVAILABLE, JSON, document)
+        body(StatusCode::SERVICE_UNAVAILABLE, JSON_CONTENT_TYPE, document)
     }
 
     /// Rejects a request that announces a body above the limit.
-    pub(super) fn too_large(announced: u64, max: u64) -> Response {
+    pub(super) fn body_too_large_response(announced: u64, max: u64) -> Response {
         let message = format!("the request has a body of {announced} bytes, more than {max}");
         let response = error(StatusCode::PAYLOAD_TOO_LARGE, &message);
         with_header(response, header::CONNECTION, "close")
     }
 }
 
-fn home() -> Response {
+fn redirect_to_ui() -> Response {
     let link = "<a href=\"/ui/\">Moved Permanently</a>.\n\n";
-    let response = body(StatusCode::MOVED_PERMANENTLY, ui::HTML, link);
+    let response = body(StatusCode::MOVED_PERMANENTLY, ui::HTML_CONTENT_TYPE, link);
     with_header(response, header::LOCATION, "/ui/")
 }
 
-fn page(page: &ui::WebUi, file: &ui::File, head: &Parts) -> Response {
-    response::conditional(head, &page.tag(file), || {
+fn ui_file_response(page: &ui::WebUi, file: &ui::StaticFile, head: &Parts) -> Response {
+    response::conditional_response(head, &page.etag(file), || {
         let response = body(StatusCode::OK, file.kind, page.text(file));
         let response = with_header(
             response,

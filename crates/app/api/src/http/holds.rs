@@ -20,9 +20,13 @@ use crate::schema::{Hold, encode};
 
 /// Takes or renews a hold, which keeps traffic from a service's new instances. The `except` list
 /// needs no limit of its own, as the size of the request head is limited.
-pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_take_hold(
+    member: &MemberCommands,
+    service: String,
+    head: &Parts,
+) -> HandlerResult {
     let query = Query::parse(head, &["except"])?;
-    let lists = query.all("except");
+    let lists = query.values_of("except");
     let ids = lists.iter().flat_map(|list| list.split_terminator(','));
     let ids = ids.map(|id| {
         if id.len() == FULL_ID_CHARS {
@@ -32,15 +36,23 @@ pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts)
         }
     });
     let except = ids.map(str::to_owned).collect();
-    send(member, service, HoldOperation::Take { except }).await
+    send_hold_operation(member, service, HoldOperation::Take { except }).await
 }
 
-pub(super) async fn end(member: &MemberCommands, service: String, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_end_hold(
+    member: &MemberCommands,
+    service: String,
+    head: &Parts,
+) -> HandlerResult {
     Query::parse(head, &[])?;
-    send(member, service, HoldOperation::End).await
+    send_hold_operation(member, service, HoldOperation::End).await
 }
 
-async fn send(member: &MemberCommands, service: String, order: HoldOperation) -> HandlerResult {
+async fn send_hold_operation(
+    member: &MemberCommands,
+    service: String,
+    order: HoldOperation,
+) -> HandlerResult {
     let is_held = order != HoldOperation::End;
     let (reply_tx, reply_rx) = oneshot::channel();
     let request = HoldRequest {

@@ -13,28 +13,32 @@ use super::{
     Api, MemberCommands,
     access::remote_client,
     inventories,
-    query::{Query, invalid},
+    query::{Query, invalid_parameter},
     response::{HandlerResult, json, no_cache, reject},
 };
 use crate::schema::{Home, HomeChange, Homes, encode};
 
-fn keeper(api: &Api) -> Option<&HomeManager> {
-    api.commands().ok()?.homes.as_ref()
+fn home_manager(api: &Api) -> Option<&HomeManager> {
+    api.member_commands().ok()?.homes.as_ref()
 }
 
 /// Returns the table of homes. Reads it from the `HomeManager` if there is one: that table shows a
 /// change as soon as its command returns, whereas the published view may lag behind.
-fn table(api: &Api) -> Arc<catalog::Homes> {
-    keeper(api).map_or_else(
+fn homes_table(api: &Api) -> Arc<catalog::Homes> {
+    home_manager(api).map_or_else(
         || api.views_rx.borrow().host.homes.clone(),
         HomeManager::homes,
     )
 }
 
 /// Returns the home decisions made since `since` as history events, for one service or all.
-pub(super) fn events(api: &Api, wanted: Option<&str>, since: Timestamp) -> Vec<ClusterEvent> {
+pub(super) fn home_change_events(
+    api: &Api,
+    wanted: Option<&str>,
+    since: Timestamp,
+) -> Vec<ClusterEvent> {
     let mut events = Vec::new();
-    let homes = table(api).filtered(|service| wanted.is_none_or(|wanted| wanted == service));
+    let homes = homes_table(api).filtered(|service| wanted.is_none_or(|wanted| wanted == service));
     for (service, home) in homes.iter() {
         for decision in home
             .decisions()
@@ -64,7 +68,7 @@ pub(super) fn events(api: &Api, wanted: Option<&str>, since: Timestamp) -> Vec<C
 /// Lists the homes.
 pub(super) fn current_homes(api: &Api) -> Homes {
     let view = api.views_rx.borrow().clone();
-    let (keeper, table) = (keeper(api), table(api));
+    let (keeper, table) = (home_manager(api), homes_table(api));
     let owned = |hosts: Vec<&str>| hosts.into_iter().map(str::to_owned).collect();
     let homes = table.iter().filter_map(|(service, home)| {
         let (host, decision) = (home.host()?, home.decision());
@@ -88,9 +92,9 @@ pub(super) fn current_homes(api: &Api) -> Homes {
 
 /// Responds with the list of homes. With `probe`, first queries each home host to find those that
 /// do not respond.
-pub(super) async fn list(api: &Api, head: &Parts) -> HandlerResult {
+pub(super) async fn handle_list_homes(api: &Api, head: &Parts) -> HandlerResult {
     let probes = Query::parse(head, &["probe"])?.flag("probe")?;
-    let silent = match keeper(api) {
+    let silent = match home_manager(api) {
         Some(keeper) if probes => keeper.unresponsive_homes().await,
         _ => Vec::new(),
     };
@@ -114,7 +118,13 @@ pub(super) async fn set_home(
         None | Some("command") => HomeReason::Command,
         Some("move") => HomeReason::Move,
         Some("restore") => HomeReason::Restore,
-        Some(other) => return Err(invalid("reason", other, "command, move or restore")),
+        Some(other) => {
+            return Err(invalid_parameter(
+                "reason",
+                other,
+                "command, move or restore",
+            ));
+        }
     };
     let snapshot = api.views_rx.borrow().catalog.clone();
     let known = current_homes(api);
@@ -134,7 +144,11 @@ pub(super) async fn set_home(
     });
     if !snapshot.members.contains_key(host) && !was_home {
         let members = format_list(snapshot.members.keys());
-        return Err(invalid("host", host, &format!("a member: {members}")));
+        return Err(invalid_parameter(
+            "host",
+            host,
+            &format!("a member: {members}"),
+        ));
     }
     // For a move or restore, `sidecar compose` has inspected the data itself.
     let is_vouched_for = query.flag("force")? || reason != HomeReason::Command;
@@ -145,7 +159,7 @@ pub(super) async fn set_home(
         );
         return reject(StatusCode::CONFLICT, message);
     }
-    decide(member, service, Some(host), reason, head).await
+    apply_home_change(member, service, Some(host), reason, head).await
 }
 
 /// Whether the catalog or the host's Docker daemon shows that a service has run on that host.
@@ -157,16 +171,16 @@ async fn has_run_on(api: &Api, snapshot: &Snapshot, service: &str, host: &str) -
         return true;
     }
     let (project, name) = service.rsplit_once('/').unwrap_or_default();
-    let inventories = inventories::collect(api, project).await;
+    let inventories = inventories::collect_inventories(api, project).await;
     let mut services = inventories
-        .of(host)
+        .for_host(host)
         .into_iter()
         .flat_map(|inventory| &inventory.services);
     services.any(|other| other.service == name)
 }
 
 /// Forgets the home of a removed service, so that its next start counts as its first.
-pub(super) async fn forget(
+pub(super) async fn forget_home(
     api: &Api,
     member: &MemberCommands,
     service: String,
@@ -188,7 +202,7 @@ pub(super) async fn forget(
         );
         return reject(StatusCode::CONFLICT, message);
     }
-    decide(member, service, None, HomeReason::Command, head).await
+    apply_home_change(member, service, None, HomeReason::Command, head).await
 }
 
 /// Returns the running instances of a stateful service.
@@ -202,7 +216,7 @@ fn stateful_instances<'a>(
     })
 }
 
-async fn decide(
+async fn apply_home_change(
     member: &MemberCommands,
     service: String,
     host: Option<&str>,
@@ -217,7 +231,7 @@ async fn decide(
     };
     let previous = keeper.homes().host_of(&service).map(str::to_owned);
     let unconfirmed = match keeper
-        .decide(&service, host, reason, remote_client(head))
+        .set_home(&service, host, reason, remote_client(head))
         .await
     {
         Ok(unconfirmed) => unconfirmed,

@@ -21,16 +21,16 @@ use tokio::{
 
 use super::{
     Api, MemberCommands,
-    commands::{COMMAND_TIMEOUT, await_saved, timeout_and_wait},
-    open_connections::{Connections, await_connections},
+    commands::{COMMAND_TIMEOUT, await_drains_saved, parse_timeout_and_wait},
+    open_connections::{Connections, await_connections_closed},
     query::Query,
-    response::{HandlerResult, JSON, body, reject},
+    response::{HandlerResult, JSON_CONTENT_TYPE, body, reject},
     v2::wait::is_routed,
 };
 use crate::schema::{Applied, HostCommanded, HostInstance, encode};
 
 /// Default of the `wait` parameter.
-const DEFAULT_WAIT: Duration = Duration::from_secs(30);
+const DEFAULT_DRAIN_WAIT: Duration = Duration::from_secs(30);
 /// Minimum time to wait for the other hosts' confirmations, even if an earlier step has used up the
 /// requested `wait`.
 const CONFIRMATION_TIME_MIN: Duration = Duration::from_secs(1);
@@ -42,42 +42,42 @@ const CLIENTS_NAMED_MAX: usize = 4;
 
 pub(super) async fn drain(api: &Api, member: &MemberCommands, head: &Parts) -> HandlerResult {
     let query = Query::parse(head, &["timeout", "wait", "force"])?;
-    let (timeout, wait) = timeout_and_wait(&query)?;
+    let (timeout, wait) = parse_timeout_and_wait(&query)?;
     let is_forced = query.flag("force")?;
-    let until = Instant::now() + wait.unwrap_or(DEFAULT_WAIT);
-    let before = await_start(api, until).await?;
-    let mut protected = own_instances(&before);
+    let until = Instant::now() + wait.unwrap_or(DEFAULT_DRAIN_WAIT);
+    let before = await_complete_view(api, until).await?;
+    let mut protected = proxied_local_instances(&before);
     protected.retain(|record| !is_forced && is_routed(&before.routes, record));
     check_no_outage(&protected, &before)?;
 
-    let kept = send_order(member, DrainOperation::Drain { timeout }).await?;
-    let instances = own_instances(&current_view(api));
-    let applied = confirm(api, &instances, false, until).await?;
+    let kept = send_drain_operation(member, DrainOperation::Drain { timeout }).await?;
+    let instances = proxied_local_instances(&current_view(api));
+    let applied = collect_confirmations(api, &instances, false, until).await?;
     // Check again after draining: the other instances of these services may be on a host that was
     // drained at the same time.
     if let Err(refusal) = check_no_outage(&protected, &current_view(api)) {
-        send_order(member, DrainOperation::Undrain).await?;
+        send_drain_operation(member, DrainOperation::Undrain).await?;
         return Err(refusal);
     }
-    let connections = await_connections(&current_view(api), &instances, until).await;
-    respond(api, member, &kept, &instances, connections, applied).await
+    let connections = await_connections_closed(&current_view(api), &instances, until).await;
+    host_drain_response(api, member, &kept, &instances, connections, applied).await
 }
 
 pub(super) async fn undrain(api: &Api, member: &MemberCommands, head: &Parts) -> HandlerResult {
-    let (_, wait) = timeout_and_wait(&Query::parse(head, &["wait"])?)?;
-    let until = Instant::now() + wait.unwrap_or(DEFAULT_WAIT);
-    await_start(api, until).await?;
-    let kept = send_order(member, DrainOperation::Undrain).await?;
+    let (_, wait) = parse_timeout_and_wait(&Query::parse(head, &["wait"])?)?;
+    let until = Instant::now() + wait.unwrap_or(DEFAULT_DRAIN_WAIT);
+    await_complete_view(api, until).await?;
+    let kept = send_drain_operation(member, DrainOperation::Undrain).await?;
     let mut views_rx = api.views_rx.clone();
     // After the timeout, the response shows the instances that are not healthy.
     let _ = timeout_at(until, views_rx.wait_for(|view| are_checks_passed(view))).await;
 
     let view = current_view(api);
-    let instances = own_instances(&view);
+    let instances = proxied_local_instances(&view);
     let mut routed = instances.clone();
     routed.retain(|record| is_routed(&view.routes, record) && !record.lacks_tunnel());
-    let applied = confirm(api, &routed, true, until).await?;
-    respond(
+    let applied = collect_confirmations(api, &routed, true, until).await?;
+    host_drain_response(
         api,
         member,
         &kept,
@@ -90,21 +90,25 @@ pub(super) async fn undrain(api: &Api, member: &MemberCommands, head: &Parts) ->
 
 /// Waits, for at most `within`, until the clients of this host's stopping instances have moved to
 /// other hosts.
-pub async fn await_withdrawal(api: &Api, within: Duration) {
+pub async fn await_clients_moved(api: &Api, within: Duration) {
     let until = Instant::now() + within;
     let mut views_rx = api.views_rx.clone();
     // The shutdown goes on whatever the outcome of each step.
-    let _ = timeout_at(until, views_rx.wait_for(|view| is_withdrawn(view))).await;
+    let _ = timeout_at(
+        until,
+        views_rx.wait_for(|view| serves_only_irreplaceable_services(view)),
+    )
+    .await;
     let view = current_view(api);
-    let mut instances = own_instances(&view);
+    let mut instances = proxied_local_instances(&view);
     instances.retain(|record| !record.is_alive());
-    let _ = confirm(api, &instances, false, until).await;
-    await_connections(&view, &instances, until).await;
+    let _ = collect_confirmations(api, &instances, false, until).await;
+    await_connections_closed(&view, &instances, until).await;
 }
 
 /// Whether this host serves only services that no other host can take over.
-fn is_withdrawn(view: &View) -> bool {
-    let mut serving = own_instances(view);
+fn serves_only_irreplaceable_services(view: &View) -> bool {
+    let mut serving = proxied_local_instances(view);
     serving.retain(|record| record.is_alive());
     let last = services_without_substitute(&serving, view);
     serving.iter().all(|record| last.contains(&*record.name))
@@ -116,7 +120,7 @@ fn current_view(api: &Api) -> Arc<View> {
 
 /// Waits until the agent has started, which is when its catalog view includes both the local
 /// instances and those of other hosts.
-async fn await_start(api: &Api, until: Instant) -> HandlerResult<Arc<View>> {
+async fn await_complete_view(api: &Api, until: Instant) -> HandlerResult<Arc<View>> {
     let mut views_rx = api.views_rx.clone();
     match timeout_at(until, views_rx.wait_for(|view| view.is_routing)).await {
         Ok(Ok(view)) => Ok(view.clone()),
@@ -128,18 +132,18 @@ async fn await_start(api: &Api, until: Instant) -> HandlerResult<Arc<View>> {
 }
 
 /// Returns this host's existing instances that have a proxied port.
-fn own_instances(view: &View) -> Vec<Arc<Service>> {
+fn proxied_local_instances(view: &View) -> Vec<Arc<Service>> {
     let host = view.catalog.hosts.get(&*view.catalog.hostname);
     let records = host.into_iter().flat_map(|host| host.services());
     let records = records.filter(|record| {
-        !record.is_tombstone() && record.port_list().iter().any(catalog::Port::is_offered)
+        !record.is_tombstone() && record.port_list().iter().any(catalog::Port::is_routable)
     });
     records.cloned().collect()
 }
 
 /// Whether all instances of this host are healthy, apart from those with a drain of their own.
 fn are_checks_passed(view: &View) -> bool {
-    let mut instances = own_instances(view).into_iter();
+    let mut instances = proxied_local_instances(view).into_iter();
     instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
 }
 
@@ -166,7 +170,7 @@ fn services_without_substitute<'a>(
 /// named ports.
 fn service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
     let claims = record.port_list().iter();
-    let claims = claims.filter(|port| port.is_offered());
+    let claims = claims.filter(|port| port.is_routable());
     claims.map(|port| (&*record.name, &*port.kind, port.service_port))
 }
 
@@ -197,7 +201,10 @@ fn check_no_outage(instances: &[Arc<Service>], view: &View) -> HandlerResult<()>
 
 /// Sends a drain or undrain order to the catalog writer. On return, the current view shows its
 /// effect.
-async fn send_order(member: &MemberCommands, order: DrainOperation) -> HandlerResult<StoredDrains> {
+async fn send_drain_operation(
+    member: &MemberCommands,
+    order: DrainOperation,
+) -> HandlerResult<StoredDrains> {
     let (reply_tx, reply_rx) = oneshot::channel();
     let exchange = async {
         let request = HostDrainRequest { order, reply_tx };
@@ -218,7 +225,7 @@ pub(super) fn reject_as_stopping<T>() -> HandlerResult<T> {
 }
 
 /// Asks all hosts to confirm that they route to all of these instances (`is_routed`) or to none.
-async fn confirm(
+async fn collect_confirmations(
     api: &Api,
     instances: &[Arc<Service>],
     is_routed: bool,
@@ -253,7 +260,7 @@ async fn confirm(
     })
 }
 
-async fn respond(
+async fn host_drain_response(
     api: &Api,
     member: &MemberCommands,
     kept: &StoredDrains,
@@ -262,7 +269,7 @@ async fn respond(
     applied: Applied,
 ) -> HandlerResult {
     // Revision 0 means that nothing has changed since startup, so there is nothing to save.
-    let saved = kept.revision == 0 || await_saved(member, kept.revision).await;
+    let saved = kept.revision == 0 || await_drains_saved(member, kept.revision).await;
     let view = current_view(api);
     let mut down = services_without_substitute(instances, &view);
     for record in instances.iter().filter(|record| record.is_alive()) {
@@ -288,5 +295,5 @@ async fn respond(
         down: down.into_iter().map(str::to_owned).collect(),
         applied,
     });
-    Ok(body(StatusCode::ACCEPTED, JSON, document))
+    Ok(body(StatusCode::ACCEPTED, JSON_CONTENT_TYPE, document))
 }

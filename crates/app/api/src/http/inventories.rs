@@ -6,20 +6,20 @@ use cluster_state::inventories::InventoryReader;
 use super::Api;
 use crate::schema::{EngineIdentity, Inventories};
 
-fn reader(api: &Api) -> Option<&InventoryReader> {
-    api.commands().ok()?.inventories.as_ref()
+fn inventory_reader(api: &Api) -> Option<&InventoryReader> {
+    api.member_commands().ok()?.inventories.as_ref()
 }
 
-pub(super) async fn collect(api: &Api, project: &str) -> Inventories {
-    match reader(api) {
-        Some(reader) => Box::pin(reader.collect(project)).await,
+pub(super) async fn collect_inventories(api: &Api, project: &str) -> Inventories {
+    match inventory_reader(api) {
+        Some(reader) => Box::pin(reader.collect_from_all_hosts(project)).await,
         None => Inventories::default(),
     }
 }
 
-pub(super) async fn engine(api: &Api) -> EngineIdentity {
-    let identity = match reader(api) {
-        Some(reader) => Box::pin(reader.engine_identity()).await,
+pub(super) async fn docker_identity(api: &Api) -> EngineIdentity {
+    let identity = match inventory_reader(api) {
+        Some(reader) => Box::pin(reader.docker_daemon_identity()).await,
         None => Vec::new(),
     };
     EngineIdentity { identity }

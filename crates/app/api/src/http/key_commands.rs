@@ -10,12 +10,12 @@ use axum::http::{StatusCode, request::Parts};
 use catalog::Fingerprint;
 use keys::{
     commands::{self, CommandError, GuestRequest, JoinLineChange},
-    rotation::{KeyChange, KeyProblems, change},
+    rotation::{KeyChange, KeyProblems, change_keys},
     store::{KeyStore, command_proof},
 };
 use problem::Problem;
 use serde::de::DeserializeOwned;
-use sys::task::blocking;
+use sys::task::run_blocking_work;
 use tokio::sync::oneshot;
 use zeroize::Zeroizing;
 
@@ -36,7 +36,7 @@ pub struct JoinRequest {
     pub reply_tx: oneshot::Sender<Result<Joined, Problem>>,
 }
 
-fn keys(member: &MemberCommands) -> HandlerResult<&Arc<KeyStore>> {
+fn require_key_store(member: &MemberCommands) -> HandlerResult<&Arc<KeyStore>> {
     let Some(keys) = &member.keys else {
         let message = "this agent has no join line, so it cannot change the keys of the cluster";
         return reject(StatusCode::NOT_FOUND, message);
@@ -46,11 +46,14 @@ fn keys(member: &MemberCommands) -> HandlerResult<&Arc<KeyStore>> {
 
 /// Verifies and consumes the request's proof (a single-use file in the state directory), and
 /// returns the file's content.
-async fn authorise(member: &MemberCommands, query: &Query) -> HandlerResult<Zeroizing<Vec<u8>>> {
+async fn consume_proof(
+    member: &MemberCommands,
+    query: &Query,
+) -> HandlerResult<Zeroizing<Vec<u8>>> {
     let directory = member.state_directory.clone();
     let text = query.get("proof").unwrap_or_default().to_owned();
     // Checking the proof reads a file in the state directory, so run it on a blocking thread.
-    let spending = blocking(move || command_proof::consume(directory.path()?, &text));
+    let spending = run_blocking_work(move || command_proof::consume(directory.path()?, &text));
     let Some(content) = spending.await else {
         let message = "only `sidecar join`, `join-token`, `invite` and `expel` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
         return reject(StatusCode::FORBIDDEN, message);
@@ -59,15 +62,15 @@ async fn authorise(member: &MemberCommands, query: &Query) -> HandlerResult<Zero
 }
 
 /// Changes the gossip keys, and responds with the hosts that did not apply the change.
-pub(super) async fn handle(
+pub(super) async fn handle_key_change(
     member: &MemberCommands,
     wanted: KeyChange,
     head: &Parts,
 ) -> HandlerResult {
     let query = Query::parse(head, &["proof", "without"])?;
-    let keys = keys(member)?;
-    authorise(member, &query).await?;
-    let report = change(keys, wanted, &hosts_that_may_lose_contact(&query)).await;
+    let keys = require_key_store(member)?;
+    consume_proof(member, &query).await?;
+    let report = change_keys(keys, wanted, &hosts_that_may_lose_contact(&query)).await;
     let report = report.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
     Ok(json(encode(&ChangeReport {
         done: report.is_done,
@@ -76,11 +79,11 @@ pub(super) async fn handle(
 }
 
 /// Authorises a request by its proof file, and parses the command from that file's content.
-async fn authorised_order<T: DeserializeOwned>(
+async fn parse_authorised_command<T: DeserializeOwned>(
     member: &MemberCommands,
     query: &Query,
 ) -> HandlerResult<T> {
-    let Ok(order) = serde_json::from_slice(&authorise(member, query).await?) else {
+    let Ok(order) = serde_json::from_slice(&consume_proof(member, query).await?) else {
         let message = "the agent cannot read the request; run the command with the \
                        same version of sidecar as the agent";
         return reject(StatusCode::BAD_REQUEST, message);
@@ -95,7 +98,7 @@ pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult
         let message = "this agent cannot store a join line: make its SIDECAR_STATE_DIR writable and restart it, or set SIDECAR_JOIN";
         return reject(StatusCode::CONFLICT, message);
     }
-    let order = authorised_order(member, &query).await?;
+    let order = parse_authorised_command(member, &query).await?;
     let (reply_tx, reply_rx) = oneshot::channel();
     // If sending fails, the dropped `reply_tx` causes an error below.
     let _ = member.join_tx.try_send(JoinRequest { order, reply_tx });
@@ -112,22 +115,27 @@ pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult
 /// Adds the host invitation that the request's proof file describes.
 pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> HandlerResult {
     let query = Query::parse(head, &["proof"])?;
-    let keys = keys(member)?;
-    let order = authorised_order(member, &query).await?;
+    let keys = require_key_store(member)?;
+    let order = parse_authorised_command(member, &query).await?;
     let invitation = commands::invite(keys, order).await;
     let invitation = invitation.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
-    Ok(json(encode(&v2::admissions::invitation(&invitation))))
+    Ok(json(encode(&v2::admissions::to_api_invitation(
+        &invitation,
+    ))))
 }
 
 /// Adds the guest invitation that the request's proof file describes.
 pub(super) async fn invite_guest(member: &MemberCommands, head: &Parts) -> HandlerResult {
     let query = Query::parse(head, &["proof"])?;
-    let keys = keys(member)?;
-    let order: GuestRequest = authorised_order(member, &query).await?;
+    let keys = require_key_store(member)?;
+    let order: GuestRequest = parse_authorised_command(member, &query).await?;
     let fingerprint = order.fingerprint;
     let guest = commands::invite_guest(keys, order).await;
     let guest = guest.or_else(|refusal| reject(StatusCode::CONFLICT, refusal))?;
-    Ok(json(encode(&v2::admissions::guest((&fingerprint, &guest)))))
+    Ok(json(encode(&v2::admissions::to_api_guest((
+        &fingerprint,
+        &guest,
+    )))))
 }
 
 /// Expels the host with this name or fingerprint.
@@ -138,8 +146,8 @@ pub(super) async fn expel(
     head: &Parts,
 ) -> HandlerResult {
     let query = Query::parse(head, &["proof"])?;
-    let keys = keys(member)?.clone();
-    authorise(member, &query).await?;
+    let keys = require_key_store(member)?.clone();
+    consume_proof(member, &query).await?;
     // Run in a separate task, since a disconnecting client would otherwise cancel the change
     // halfway.
     let expelling = sys::task::spawn(async move { commands::expel(&keys, &subject).await });
@@ -159,7 +167,7 @@ pub(super) async fn expel(
         .get(&*report.host)
         .filter(|host| host.is_dead());
     if let (Some(departures), Some(dead)) = (&member.departures, dead) {
-        departures.forget(dead).await;
+        departures.forget_dead_host(dead).await;
     }
     Ok(json(encode(&Expelled {
         name: report.host,
@@ -189,7 +197,7 @@ fn host_problems(problems: &KeyProblems) -> Vec<HostProblem> {
 /// Returns the host names in the query parameter `without`. It may be repeated, and each value may
 /// be a comma-separated list.
 fn hosts_that_may_lose_contact(query: &Query) -> BTreeSet<String> {
-    let list = query.all("without").join(",");
+    let list = query.values_of("without").join(",");
     let names = list.split(',').filter(|name| !name.is_empty());
     names.map(str::to_owned).collect()
 }

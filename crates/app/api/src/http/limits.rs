@@ -10,15 +10,15 @@ const WATCHERS_MAX: usize = 16_384;
 
 /// Connection limits of one process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Limits {
+pub(super) struct ConnectionLimits {
     pub(super) connections: usize,
     pub(super) watchers: usize,
 }
 
-impl Limits {
+impl ConnectionLimits {
     /// Derives the limits from the file descriptor limit of this process.
     pub(super) fn for_this_process() -> Self {
-        Self::from_fd_limit(descriptors::limit())
+        Self::from_fd_limit(descriptors::open_files_limit())
     }
 
     /// Reserves at most a quarter of the file descriptors for watchers and an eighth for other
@@ -46,11 +46,11 @@ mod tests {
             (64, 8, 16),
             (1, 1, 1),
         ] {
-            let limits = Limits {
+            let limits = ConnectionLimits {
                 connections,
                 watchers,
             };
-            assert_eq!(Limits::from_fd_limit(descriptors), limits);
+            assert_eq!(ConnectionLimits::from_fd_limit(descriptors), limits);
         }
     }
 }

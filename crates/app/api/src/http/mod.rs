@@ -70,21 +70,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use access::Access;
+pub use access::AccessPolicy;
 use access::ClientAddresses;
 use catalog::{Service, Snapshot, Status};
-pub use envoy_v1::EnvoyV1;
+pub use envoy_v1::EnvoyV1Settings;
 use futures_util::future::{join_all, select_all};
-pub use host_drain::await_withdrawal;
+pub use host_drain::await_clients_moved;
 pub use key_commands::JoinRequest;
-use limits::Limits;
+use limits::ConnectionLimits;
 use net::http_connection::Stream;
-pub use profile::Profiler;
+pub use profile::ProfilerLock;
 use request_handler::RequestHandler;
 use routes::View;
 use socket2::{SockRef, TcpKeepalive};
 use sys::{files::state_file::StateDirectory, log::repeated_failure::RepeatedFailure};
-pub use tls::{CertificateReloader, Tls, TlsFiles};
+pub use tls::{CertificateReloader, TlsFiles, TlsTerminator};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Semaphore, mpsc, watch as channel},
@@ -93,11 +93,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 pub use ui::WebUi;
-pub use v2::{CHANGES_MAX, EventLog, HostListCache, poll_status};
+pub use v2::{EventLog, HostListCache, RETAINED_CHANGES_MAX, poll_status};
 
 use crate::{
-    audience::{Audience, REDACTED},
-    explain::Engine,
+    audience::{Audience, REDACTED_PLACEHOLDER},
+    explain::DockerSettings,
     local_status::LocalStatus,
     schema::{CheckFailures, Plane},
 };
@@ -113,7 +113,7 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Interval between keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of unhealthy instances per response whose host is asked why the check failed.
-const FAILURE_LOOKUPS_MAX: usize = 8;
+const CHECK_FAILURE_LOOKUPS_MAX: usize = 8;
 
 /// Data sources of the API, and the destination of its commands.
 #[derive(Clone)]
@@ -123,7 +123,7 @@ pub struct Api {
     /// The status of all parts of the agent.
     pub local: LocalStatus,
     /// Settings of Envoy's v1 API.
-    pub envoy_v1: EnvoyV1,
+    pub envoy_v1: EnvoyV1Settings,
     /// Channel for requests that ask all agents whether they route to certain instances.
     pub routing_tx: mpsc::Sender<cluster_state::writer::RoutingRequest>,
     /// History of all agents.
@@ -131,9 +131,9 @@ pub struct Api {
     /// Traffic statistics of all hosts.
     pub traffic: traffic::ClusterTraffic,
     /// Access rules.
-    pub access: Arc<Access>,
+    pub access: Arc<AccessPolicy>,
     /// TLS settings; `None` for plain text.
-    pub tls: Option<Tls>,
+    pub tls: Option<TlsTerminator>,
     /// Returns the agent's metrics as Prometheus text. Called once per scrape; must not block.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
     /// Names of the parts that are not ready yet; empty means ready.
@@ -145,11 +145,11 @@ pub struct Api {
     /// The data plane.
     pub proxy: Plane,
     /// Settings of the Docker daemon, if Docker is a discovery source.
-    pub engine: Option<Engine>,
+    pub engine: Option<DockerSettings>,
     /// The web UI's files.
     pub page: Arc<WebUi>,
     /// Lock that allows one CPU profile at a time; `None` if the profiler is off.
-    pub profiler: Option<Profiler>,
+    pub profiler: Option<ProfilerLock>,
     /// The response body of `/api/v2/settings`.
     pub settings: Arc<str>,
     /// Returns `true` if gossip is encrypted; must not block.
@@ -201,7 +201,7 @@ pub struct MemberCommands {
 impl Api {
     /// Returns the agent's command channels, or an error message if this process accepts no
     /// commands.
-    fn commands(&self) -> Result<&MemberCommands, &'static str> {
+    fn member_commands(&self) -> Result<&MemberCommands, &'static str> {
         match &self.role {
             Role::Member(commands) => Ok(commands),
             Role::Guest(_) => {
@@ -212,7 +212,7 @@ impl Api {
 
     /// Asks the hosts of the first few unhealthy instances why their health checks failed. Hosts
     /// that do not respond are left out.
-    async fn failures(
+    async fn fetch_check_failures(
         &self,
         snapshot: &Snapshot,
         mut services: Vec<&Arc<Service>>,
@@ -220,15 +220,15 @@ impl Api {
     ) -> CheckFailures {
         services.retain(|service| service.status == Status::Unhealthy);
         let mut questions = Vec::new();
-        for service in services.into_iter().take(FAILURE_LOOKUPS_MAX) {
+        for service in services.into_iter().take(CHECK_FAILURE_LOOKUPS_MAX) {
             let key = (service.hostname.clone(), service.id.clone());
-            let failure = self.failure(snapshot, service, audience);
+            let failure = self.fetch_check_failure(snapshot, service, audience);
             questions.push(async { Some((key, failure.await?)) });
         }
         join_all(questions).await.into_iter().flatten().collect()
     }
 
-    async fn failure(
+    async fn fetch_check_failure(
         &self,
         snapshot: &Snapshot,
         service: &Service,
@@ -244,11 +244,14 @@ impl Api {
         // Another host sends its check failure as one string, any part of which may hold a secret.
         // So it cannot be partly redacted like a local one.
         let is_own = *service.hostname == *snapshot.hostname;
-        let check = self.local.check(&service.id, audience).filter(|_| is_own);
+        let check = self
+            .local
+            .health_check_of(&service.id, audience)
+            .filter(|_| is_own);
         let last = check
             .and_then(|check| check.last)
             .filter(|last| !last.healthy);
-        Some(last.map_or_else(|| REDACTED.to_owned(), |last| last.summary))
+        Some(last.map_or_else(|| REDACTED_PLACEHOLDER.to_owned(), |last| last.summary))
     }
 
     /// Returns why new routes are not being applied, from the data plane that lags furthest behind.
@@ -277,7 +280,7 @@ impl fmt::Debug for MemberCommands {
 /// Serves requests on `listeners`, at least one, until `shutdown`, then lets open connections
 /// finish for 5 s.
 pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: CancellationToken) {
-    let limits = Limits::for_this_process();
+    let limits = ConnectionLimits::for_this_process();
     let tls = api.tls.clone();
     let handler = Arc::new(RequestHandler::new(api, limits.watchers, shutdown.clone()));
     let permits = Arc::new(Semaphore::new(limits.connections));

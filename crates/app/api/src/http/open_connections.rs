@@ -5,18 +5,18 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 use catalog::{Protocol, Service};
 use net::connections::{Connection, ConnectionObserver, InstancePort};
 use routes::View;
-use sys::task::blocking;
+use sys::task::run_blocking_work;
 use tokio::time::{Instant, sleep};
 
 /// Interval between counts of the open connections.
-const COUNT_INTERVAL: Duration = Duration::from_millis(200);
+const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Open connections of an instance; `None` if some of them are not visible.
 pub(super) type Connections = Option<BTreeSet<Connection>>;
 
 /// Waits until each instance has been seen without a connection, or until `until`. Returns the
 /// remaining connections.
-pub(super) async fn await_connections(
+pub(super) async fn await_connections_closed(
     view: &View,
     instances: &[Arc<Service>],
     until: Instant,
@@ -27,13 +27,13 @@ pub(super) async fn await_connections(
         ports.extend(tcp_ports(view, record));
         owners.resize(ports.len(), index);
     }
-    let observer = Arc::new(blocking(move || ConnectionObserver::new(&ports)).await);
+    let observer = Arc::new(run_blocking_work(move || ConnectionObserver::new(&ports)).await);
     // An instance counts as idle from the first time it has no connections. Later connections come
     // from health checks, or from clients that bypass the routes.
     let mut was_idle = vec![false; instances.len()];
     loop {
         let counting = observer.clone();
-        let of_ports = blocking(move || counting.connections()).await;
+        let of_ports = run_blocking_work(move || counting.connections()).await;
         let mut open = vec![BTreeSet::new(); instances.len()];
         let mut is_visible = vec![true; instances.len()];
         for (index, connections) in owners.iter().zip(of_ports) {
@@ -50,7 +50,7 @@ pub(super) async fn await_connections(
                 known.map(|(open, is_visible)| (is_visible || !open.is_empty()).then_some(open)),
             );
         }
-        sleep(COUNT_INTERVAL).await;
+        sleep(CONNECTION_POLL_INTERVAL).await;
     }
 }
 
@@ -60,7 +60,7 @@ fn tcp_ports(view: &View, record: &Service) -> Vec<InstancePort> {
     let container = view.host.containers.get(&record.id);
     let is_isolated = container.is_some_and(|container| container.namespace.is_some());
     let ports = record.port_list().iter();
-    let ports = ports.filter(|port| port.is_offered() && port.protocol() == Some(Protocol::Tcp));
+    let ports = ports.filter(|port| port.is_routable() && port.protocol() == Some(Protocol::Tcp));
     let ports = ports.filter_map(|port| {
         let announced = SocketAddr::new(Service::address_of(port)?, port.port);
         Some(InstancePort {

@@ -7,7 +7,7 @@ use traffic::TrafficQuery;
 
 use super::{
     Api, MemberCommands,
-    query::{Query, invalid},
+    query::{Query, invalid_parameter},
     request_body::RequestBody,
     response::{HandlerResult, json, reject},
 };
@@ -21,27 +21,27 @@ use crate::{
 const IDENTIFIER_BYTES_MAX: usize = 255;
 /// Time window, in seconds, over which requests to newly deployed containers are counted.
 const CALLS_WINDOW_SECONDS: u64 = 60;
-const NO_LISTING: &str = "Docker did not list the project's containers";
+const LISTING_FAILED_MESSAGE: &str = "Docker did not list the project's containers";
 
 /// Returns the reader of cluster-wide problems; `None` in `sidecar connect`, whose responses are
 /// then empty.
-fn reader(api: &Api) -> Option<&ProblemReader> {
-    api.commands().ok()?.problems.as_deref()
+fn problem_reader(api: &Api) -> Option<&ProblemReader> {
+    api.member_commands().ok()?.problems.as_deref()
 }
 
 pub(super) async fn response_body(api: &Api) -> String {
-    match reader(api) {
+    match problem_reader(api) {
         Some(reader) => Box::pin(reader.cached_json()).await,
         None => encode(&ClusterProblems::default()),
     }
 }
 
 /// Renders the deploy metrics, which require a request to the Docker daemon.
-pub(super) async fn metrics(api: &Api) -> String {
-    let Some(reader) = reader(api) else {
+pub(super) async fn render_deploy_metrics(api: &Api) -> String {
+    let Some(reader) = problem_reader(api) else {
         return String::new();
     };
-    deploys::render(&Box::pin(reader.own_statuses()).await)
+    deploys::render(&Box::pin(reader.local_deploy_statuses()).await)
 }
 
 pub(super) async fn deploy_status(
@@ -50,11 +50,12 @@ pub(super) async fn deploy_status(
     head: &Parts,
 ) -> HandlerResult<DeployStatus> {
     let asks_peers = Query::parse(head, &["peers"])?.flag("peers")?;
-    let Some(reader) = reader(api) else {
+    let Some(reader) = problem_reader(api) else {
         return Ok(DeployStatus::default());
     };
-    let Some(mut services) = Box::pin(reader.compare(project, asks_peers)).await else {
-        return reject(StatusCode::SERVICE_UNAVAILABLE, NO_LISTING);
+    let Some(mut services) = Box::pin(reader.project_deploy_status(project, asks_peers)).await
+    else {
+        return reject(StatusCode::SERVICE_UNAVAILABLE, LISTING_FAILED_MESSAGE);
     };
     if services.iter().any(|status| status.calls.is_some()) {
         let catalog = api.views_rx.borrow().catalog.clone();
@@ -81,13 +82,13 @@ pub(super) async fn deploy_status(
     Ok(DeployStatus { services })
 }
 
-pub(super) async fn record_event(
+pub(super) async fn record_deploy_event(
     member: &MemberCommands,
     project: &str,
     head: &Parts,
 ) -> HandlerResult {
     Query::parse(head, &[])?;
-    apply(member, project, vec![RequestBody::json(head).await?]).await
+    apply_deploy_events(member, project, vec![RequestBody::read_json(head).await?]).await
 }
 
 /// Records a deploy by version 0.6.0, which sends only this one request and names no services.
@@ -107,7 +108,7 @@ pub(super) async fn record_legacy_deploy(
         }),
         ..DeployGoal::default()
     };
-    apply(
+    apply_deploy_events(
         member,
         project,
         vec![DeployEvent::Began(goal), DeployEvent::Finished],
@@ -115,7 +116,11 @@ pub(super) async fn record_legacy_deploy(
     .await
 }
 
-async fn apply(member: &MemberCommands, project: &str, events: Vec<DeployEvent>) -> HandlerResult {
+async fn apply_deploy_events(
+    member: &MemberCommands,
+    project: &str,
+    events: Vec<DeployEvent>,
+) -> HandlerResult {
     validate_identifier("project", project)?;
     let saved = match &member.problems {
         Some(reader) => Box::pin(reader.deploys.apply(project, events)).await,
@@ -123,13 +128,13 @@ async fn apply(member: &MemberCommands, project: &str, events: Vec<DeployEvent>)
     };
     match saved {
         Some(saved) => Ok(json(encode(&DeployNoted { saved }))),
-        None => reject(StatusCode::SERVICE_UNAVAILABLE, NO_LISTING),
+        None => reject(StatusCode::SERVICE_UNAVAILABLE, LISTING_FAILED_MESSAGE),
     }
 }
 
 fn validate_identifier(name: &str, word: &str) -> HandlerResult<()> {
     if word.len() > IDENTIFIER_BYTES_MAX || !word.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(invalid(
+        return Err(invalid_parameter(
             name,
             word,
             "one word of at most 255 ASCII characters",

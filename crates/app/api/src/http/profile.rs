@@ -11,12 +11,12 @@ use super::{
 };
 
 /// Default length of a profile, in seconds, as in Go.
-const SECONDS_DEFAULT: u64 = 30;
+const PROFILE_SECONDS_DEFAULT: u64 = 30;
 /// Maximum length, in seconds.
-const SECONDS_MAX: u64 = 120;
+const PROFILE_SECONDS_MAX: u64 = 120;
 
 /// Permits one profile at a time.
-pub type Profiler = Arc<Mutex<()>>;
+pub type ProfilerLock = Arc<Mutex<()>>;
 
 /// Records a profile and returns it, which takes as long as the profile.
 pub(super) async fn handle_profile(api: &Api, head: &Parts) -> HandlerResult {
@@ -24,9 +24,9 @@ pub(super) async fn handle_profile(api: &Api, head: &Parts) -> HandlerResult {
         let message = "the profiler is off; enable it with SIDECAR_PROFILER=true";
         return reject(StatusCode::NOT_FOUND, message);
     };
-    let Some(seconds) = seconds(head.uri.query().unwrap_or_default()) else {
+    let Some(seconds) = parse_seconds(head.uri.query().unwrap_or_default()) else {
         let message = format!(
-            "seconds must be a number from 1 to {SECONDS_MAX}; the default is {SECONDS_DEFAULT}"
+            "seconds must be a number from 1 to {PROFILE_SECONDS_MAX}; the default is {PROFILE_SECONDS_DEFAULT}"
         );
         return reject(StatusCode::BAD_REQUEST, message);
     };
@@ -34,9 +34,9 @@ pub(super) async fn handle_profile(api: &Api, head: &Parts) -> HandlerResult {
         let message = "another profile is in progress; try again later";
         return reject(StatusCode::SERVICE_UNAVAILABLE, message);
     };
-    let proxy = api.local.proxy().process;
-    let recorded = sys::task::blocking(move || {
-        let recorded = record(proxy, seconds);
+    let proxy = api.local.proxy_status().process;
+    let recorded = sys::task::run_blocking_work(move || {
+        let recorded = record_cpu_profile(proxy, seconds);
         drop(lock);
         recorded
     });
@@ -47,19 +47,23 @@ pub(super) async fn handle_profile(api: &Api, head: &Parts) -> HandlerResult {
 }
 
 /// Reads the requested length from a query; other parameters are ignored.
-fn seconds(query: &str) -> Option<u64> {
+fn parse_seconds(query: &str) -> Option<u64> {
     let mut pairs = query.split('&');
     let requested = pairs.find_map(|pair| pair.strip_prefix("seconds="));
-    let seconds = requested.map_or(Ok(SECONDS_DEFAULT), str::parse).ok()?;
-    (1..=SECONDS_MAX).contains(&seconds).then_some(seconds)
+    let seconds = requested
+        .map_or(Ok(PROFILE_SECONDS_DEFAULT), str::parse)
+        .ok()?;
+    (1..=PROFILE_SECONDS_MAX)
+        .contains(&seconds)
+        .then_some(seconds)
 }
 
 #[cfg(target_os = "linux")]
-fn record(proxy: Option<u32>, seconds: u64) -> Result<Vec<u8>, String> {
+fn record_cpu_profile(proxy: Option<u32>, seconds: u64) -> Result<Vec<u8>, String> {
     let agent = std::process::id();
     let proxy = proxy.filter(|proxy| *proxy != agent);
     let processes: Vec<_> = [Some(agent), proxy].into_iter().flatten().collect();
-    crate::profiler::record(&processes, std::time::Duration::from_secs(seconds))
+    crate::profiler::record_profile(&processes, std::time::Duration::from_secs(seconds))
         .map_err(|error| error.to_string())
 }
 
@@ -82,7 +86,7 @@ mod tests {
             ("seconds=0", None),
             ("seconds=long", None),
         ] {
-            assert_eq!(seconds(query), expected, "{query}");
+            assert_eq!(parse_seconds(query), expected, "{query}");
         }
     }
 }

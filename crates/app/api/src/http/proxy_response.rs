@@ -5,18 +5,18 @@ use proxy::builtin::{
     TunnelStatus,
 };
 
-use super::routes_response::{address_and_via, mode};
+use super::routes_response::{address_and_via, to_api_mode};
 use crate::schema::{Mode, Proxy, ProxyEndpoint, ProxyPort, Requests, Tunnels};
 
 /// Builds the response from the built-in proxy's status.
 pub(super) fn build(plane: &PlaneStatus) -> Proxy {
     let (tcp, udp) = (plane.ports.iter(), plane.udp.iter());
-    let tcp = tcp.map(|(number, status)| port(*number, status, status.mode.into()));
-    let udp = udp.map(|(number, status)| port(*number, status, Mode::Udp));
+    let tcp = tcp.map(|(number, status)| to_api_port(*number, status, status.mode.into()));
+    let udp = udp.map(|(number, status)| to_api_port(*number, status, Mode::Udp));
     let stand_ins = plane.stand_ins.services.iter().map(|stand_in| {
         let ports = stand_in.ports.iter();
         let ports = ports.map(|((protocol, number), status)| {
-            port(*number, status, mode(*protocol, status.mode))
+            to_api_port(*number, status, to_api_mode(*protocol, status.mode))
         });
         (stand_in.service.clone(), ports.collect())
     });
@@ -28,11 +28,11 @@ pub(super) fn build(plane: &PlaneStatus) -> Proxy {
         ports: tcp.collect(),
         udp_ports: udp.collect(),
         stand_ins: stand_ins.collect(),
-        tunnels: plane.tunnels.as_ref().map(tunnels),
+        tunnels: plane.tunnels.as_ref().map(to_api_tunnels),
     }
 }
 
-fn tunnels(tunnels: &TunnelStatus) -> Tunnels {
+fn to_api_tunnels(tunnels: &TunnelStatus) -> Tunnels {
     Tunnels {
         connections_open: tunnels.connections_open,
         handshakes_total: tunnels.handshakes_total,
@@ -45,7 +45,7 @@ fn tunnels(tunnels: &TunnelStatus) -> Tunnels {
     }
 }
 
-fn port(service_port: u16, port: &PortStatus, mode: Mode) -> ProxyPort {
+fn to_api_port(service_port: u16, port: &PortStatus, mode: Mode) -> ProxyPort {
     let trouble = match &port.listen {
         ListenState::Failed(error) => Some(error.to_string()),
         ListenState::Starting | ListenState::Listening => None,
@@ -70,11 +70,11 @@ fn port(service_port: u16, port: &PortStatus, mode: Mode) -> ProxyPort {
         requests_total: port.requests_total,
         retries_total: port.retries_total,
         own_answers: port.own_answers.clone(),
-        endpoints: port.endpoints.iter().map(endpoint).collect(),
+        endpoints: port.endpoints.iter().map(to_api_endpoint).collect(),
     }
 }
 
-fn endpoint(endpoint: &EndpointStatus) -> ProxyEndpoint {
+fn to_api_endpoint(endpoint: &EndpointStatus) -> ProxyEndpoint {
     let (address, via) = address_and_via(endpoint.destination());
     ProxyEndpoint {
         address,
@@ -86,11 +86,11 @@ fn endpoint(endpoint: &EndpointStatus) -> ProxyEndpoint {
         ejections: endpoint.ejections,
         sent_bytes: endpoint.sent_bytes,
         received_bytes: endpoint.received_bytes,
-        requests: endpoint.requests.as_ref().map(requests),
+        requests: endpoint.requests.as_ref().map(to_api_requests),
     }
 }
 
-fn requests(requests: &RequestStatus) -> Requests {
+fn to_api_requests(requests: &RequestStatus) -> Requests {
     let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"].map(str::to_owned);
     let count: u64 = requests.buckets.iter().sum();
     let mean = requests.sum_micros as f64 / 1e3 / count as f64;
@@ -98,14 +98,14 @@ fn requests(requests: &RequestStatus) -> Requests {
         by_class: classes.into_iter().zip(requests.by_class).collect(),
         failed: requests.failed,
         mean_ms: (count > 0).then_some((mean * 1e3).round() / 1e3),
-        p50_ms: quantile(&requests.buckets, 0.5),
-        p99_ms: quantile(&requests.buckets, 0.99),
+        p50_ms: latency_quantile_ms(&requests.buckets, 0.5),
+        p99_ms: latency_quantile_ms(&requests.buckets, 0.99),
     }
 }
 
 /// Returns the upper bound of the bucket that contains this quantile, in milliseconds; `None`
 /// without samples, or beyond the last bound.
-fn quantile(buckets: &[u64], part: f64) -> Option<f64> {
+fn latency_quantile_ms(buckets: &[u64], part: f64) -> Option<f64> {
     let count: u64 = buckets.iter().sum();
     let wanted = (count as f64 * part).ceil() as u64;
     let mut seen = 0;
@@ -124,12 +124,12 @@ mod tests {
     #[test]
     fn quantiles_are_upper_bucket_bounds() {
         let mut buckets = [0; BUCKET_BOUNDS_MICROS.len() + 1];
-        assert_eq!(quantile(&buckets, 0.5), None);
+        assert_eq!(latency_quantile_ms(&buckets, 0.5), None);
         buckets[1] = 98;
         buckets[4] = 1;
         buckets[BUCKET_BOUNDS_MICROS.len()] = 1;
-        assert_eq!(quantile(&buckets, 0.5), Some(1.0));
-        assert_eq!(quantile(&buckets, 0.99), Some(10.0));
-        assert_eq!(quantile(&buckets, 1.0), None);
+        assert_eq!(latency_quantile_ms(&buckets, 0.5), Some(1.0));
+        assert_eq!(latency_quantile_ms(&buckets, 0.99), Some(10.0));
+        assert_eq!(latency_quantile_ms(&buckets, 1.0), None);
     }
 }

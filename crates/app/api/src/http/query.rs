@@ -16,7 +16,7 @@ use super::response::{HandlerResult, Rejection, reject};
 pub(super) struct Query(Vec<(String, String)>);
 
 /// Rejects the value of a parameter.
-pub(super) fn invalid(name: &str, value: &str, expected: &str) -> Rejection {
+pub(super) fn invalid_parameter(name: &str, value: &str, expected: &str) -> Rejection {
     let message = format!("{name}={value:?} is invalid: expected {expected}");
     Rejection(StatusCode::BAD_REQUEST, message)
 }
@@ -36,14 +36,14 @@ impl Query {
     }
 
     /// Returns all values of a parameter, empty ones included.
-    pub(super) fn all(&self, name: &str) -> Vec<&str> {
+    pub(super) fn values_of(&self, name: &str) -> Vec<&str> {
         let pairs = self.0.iter().filter(|(other, _)| other == name);
         pairs.map(|(_, value)| value.as_str()).collect()
     }
 
     /// Returns the value of a parameter; `None` if it is missing or empty.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
-        let first = self.all(name).into_iter().next();
+        let first = self.values_of(name).into_iter().next();
         first.filter(|value| !value.is_empty())
     }
 
@@ -52,7 +52,7 @@ impl Query {
         match self.get(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(other) => Err(invalid(name, other, "true or false")),
+            Some(other) => Err(invalid_parameter(name, other, "true or false")),
         }
     }
 
@@ -67,7 +67,7 @@ impl Query {
             return Ok(None);
         };
         let duration = parse_duration(text).filter(|duration| *duration <= longest);
-        let duration = duration.ok_or_else(|| invalid(name, text, expected));
+        let duration = duration.ok_or_else(|| invalid_parameter(name, text, expected));
         duration.map(Some)
     }
 }

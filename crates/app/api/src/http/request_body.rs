@@ -28,7 +28,7 @@ impl RequestBody {
         Self(Arc::new(Mutex::new(body)))
     }
 
-    pub(super) async fn json<T: DeserializeOwned>(head: &Parts) -> HandlerResult<T> {
+    pub(super) async fn read_json<T: DeserializeOwned>(head: &Parts) -> HandlerResult<T> {
         let body = head
             .extensions
             .get()

@@ -18,7 +18,7 @@ use super::{
 
 /// Maximum number of concurrent `/api/v2/explain` requests. Each copies the catalog, and may query
 /// the Docker daemon and other hosts.
-const EXPLANATIONS_MAX: usize = 2;
+const CONCURRENT_EXPLAINS_MAX: usize = 2;
 
 /// Handles API requests. Shared by all connections.
 #[derive(Debug)]
@@ -41,14 +41,14 @@ impl RequestHandler {
             document_cache,
             watchers: Arc::new(Semaphore::new(watchers_max)),
             watchers_max,
-            explanations: Arc::new(Semaphore::new(EXPLANATIONS_MAX)),
+            explanations: Arc::new(Semaphore::new(CONCURRENT_EXPLAINS_MAX)),
             summaries: SummaryCache::default(),
             shutdown,
         }
     }
 
     /// Returns a streaming response of this media type, or an error if there are too many watchers.
-    pub(super) fn stream<R: ChunkSource>(
+    pub(super) fn streaming_response<R: ChunkSource>(
         &self,
         kind: &'static str,
         reader: impl FnOnce() -> R,
@@ -58,7 +58,7 @@ impl RequestHandler {
             let message = format!("the limit of {watchers} is reached; try again later");
             return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };
-        let parts = streaming::body(reader(), self.shutdown.clone(), permit);
+        let parts = streaming::streaming_body(reader(), self.shutdown.clone(), permit);
         let mut response = body(StatusCode::OK, kind, parts);
         response.extensions_mut().insert(StreamingResponse);
         Ok(response)

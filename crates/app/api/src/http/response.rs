@@ -10,8 +10,8 @@ use catalog::json;
 
 use super::encoded::EncodedBody;
 
-pub(super) const JSON: &str = "application/json";
-pub(super) const PLAIN: &str = "text/plain; charset=utf-8";
+pub(super) const JSON_CONTENT_TYPE: &str = "application/json";
+pub(super) const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
 /// Marks a streaming response. From then on, its connection counts towards the limit on watchers
 /// (streaming clients).
@@ -43,20 +43,23 @@ pub(super) fn body(status: StatusCode, kind: &'static str, content: impl Into<Bo
 
 /// An error in the format of Go Sidecar.
 pub(super) fn error(status: StatusCode, message: &str) -> Response {
-    let document = format!(r#"{{"message":{},"status":"error"}}"#, go_string(message));
-    body(status, JSON, document)
+    let document = format!(
+        r#"{{"message":{},"status":"error"}}"#,
+        go_json_string(message)
+    );
+    body(status, JSON_CONTENT_TYPE, document)
 }
 
 /// Returns a JSON string, escaped the way Go Sidecar does it.
-pub(super) fn go_string(text: &str) -> String {
+pub(super) fn go_json_string(text: &str) -> String {
     let mut string = String::new();
-    json::write_text(&mut string, text);
+    json::write_json_string(&mut string, text);
     string
 }
 
 /// A response with JSON.
 pub(super) fn json(content: impl Into<Body>) -> Response {
-    body(StatusCode::OK, JSON, content)
+    body(StatusCode::OK, JSON_CONTENT_TYPE, content)
 }
 
 /// Adds a header. An invalid value, which may come from a request, is omitted.
@@ -83,7 +86,7 @@ pub(super) fn redirect(location: &str) -> Response {
 pub(super) fn has_matching_etag(head: &Parts, tag: &str) -> bool {
     let mut cached =
         header_values(head, header::IF_NONE_MATCH).map(|tag| tag.trim_start_matches("W/"));
-    cached.any(|cached| cached == "*" || cached == tag || cached == compressed_tag(tag))
+    cached.any(|cached| cached == "*" || cached == tag || cached == gzip_etag(tag))
 }
 
 /// Returns the elements of a header that is a list.
@@ -95,7 +98,7 @@ fn header_values(head: &Parts, name: HeaderName) -> impl Iterator<Item = &str> {
 
 /// Returns the entity tag of the gzipped body. It must differ, as a strong tag identifies exact
 /// bytes.
-fn compressed_tag(tag: &str) -> String {
+fn gzip_etag(tag: &str) -> String {
     format!("{}-gzip\"", tag.trim_end_matches('"'))
 }
 
@@ -105,7 +108,7 @@ pub(super) fn not_modified(tag: &str) -> Response {
 }
 
 /// Returns the response with its entity tag, or `304 Not Modified` if the client has it already.
-pub(super) fn conditional(
+pub(super) fn conditional_response(
     head: &Parts,
     tag: &str,
     response: impl FnOnce() -> Response,
@@ -143,7 +146,7 @@ pub(super) fn encoded_json(content: EncodedBody, tag: Option<&str>) -> Response 
         response = with_header(response, header::CONTENT_ENCODING, "gzip");
     }
     match tag {
-        Some(tag) if content.is_gzipped => with_etag(response, &compressed_tag(tag)),
+        Some(tag) if content.is_gzipped => with_etag(response, &gzip_etag(tag)),
         Some(tag) => with_etag(response, tag),
         None => response,
     }

@@ -13,13 +13,13 @@ use std::{
 use axum::http::request::Parts;
 use bytes::Bytes;
 use catalog::{LocalHost, Service, Snapshot, json};
-use sys::task::blocking;
+use sys::task::run_blocking_work;
 use tokio::sync::watch;
 
 use super::{
     access::remote_client,
     encoded::{CachedEncodings, EncodedBody},
-    service_responses::{Totals, encode_instances, encode_summaries},
+    service_responses::{CatalogTotals, encode_instances, encode_summaries},
 };
 use crate::local_state;
 use routes::{Routes, View};
@@ -52,7 +52,7 @@ impl CatalogBodyKind {
 }
 
 /// Number of [`CatalogBodyKind`] variants.
-const BODY_KINDS: usize = 6;
+const BODY_KIND_COUNT: usize = 6;
 
 /// The kinds of response body that cover one service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -70,10 +70,10 @@ pub(super) struct CachedBodies {
     pub(super) snapshot: Arc<Snapshot>,
     routes: Arc<Routes>,
     host: Arc<LocalHost>,
-    encoded: [CachedEncodings; BODY_KINDS],
+    encoded: [CachedEncodings; BODY_KIND_COUNT],
     by_name: OnceLock<HashMap<String, Vec<Arc<Service>>>>,
     of_services: Mutex<HashMap<(ServiceBodyKind, String), Bytes>>,
-    counts: OnceLock<Totals>,
+    counts: OnceLock<CatalogTotals>,
 }
 
 impl CachedBodies {
@@ -104,7 +104,7 @@ impl CachedBodies {
             CatalogBodyKind::LocalState => {
                 json::encode_state(&local_state::for_local_client(snapshot, &self.host))
             }
-            CatalogBodyKind::ByName => json::encode_by_name(snapshot),
+            CatalogBodyKind::ByName => json::encode_services_by_name(snapshot),
             CatalogBodyKind::Summaries => {
                 encode_summaries(snapshot, &self.routes, &self.host.homes)
             }
@@ -115,7 +115,7 @@ impl CachedBodies {
     }
 
     /// Returns the instances of a service, ordered by host and ID; `None` if there are none.
-    fn service(&self, name: &str) -> Option<&[Arc<Service>]> {
+    fn instances_of_service(&self, name: &str) -> Option<&[Arc<Service>]> {
         let by_name = self.by_name.get_or_init(|| {
             let mut names: HashMap<String, Vec<Arc<Service>>> = HashMap::new();
             for service in self.snapshot.services_including_departed() {
@@ -129,7 +129,7 @@ impl CachedBodies {
 
     /// Returns the response body for one service; `None` if it has no instances.
     pub(super) fn service_body(&self, form: ServiceBodyKind, name: &str) -> Option<Bytes> {
-        let services = self.service(name)?;
+        let services = self.instances_of_service(name)?;
         // The cache holds at most one entry per service and form: names without instances have
         // returned above.
         let of_services = || sys::lock(&self.of_services);
@@ -148,9 +148,9 @@ impl CachedBodies {
     }
 
     /// Number of services and instances.
-    pub(super) fn counts(&self) -> &Totals {
+    pub(super) fn counts(&self) -> &CatalogTotals {
         self.counts
-            .get_or_init(|| Totals::from_snapshot(&self.snapshot))
+            .get_or_init(|| CatalogTotals::from_snapshot(&self.snapshot))
     }
 }
 
@@ -161,7 +161,7 @@ pub(super) struct ResponseCache {
     /// Held only to read or replace the pointer, never while encoding or writing.
     latest: Mutex<Arc<CachedBodies>>,
     /// One lock per kind, held while a body of that kind is encoded.
-    encode_locks: [tokio::sync::Mutex<()>; BODY_KINDS],
+    encode_locks: [tokio::sync::Mutex<()>; BODY_KIND_COUNT],
 }
 
 impl ResponseCache {
@@ -204,7 +204,7 @@ impl ResponseCache {
         match ready(documents.clone()) {
             Some(ready) => ready,
             None => {
-                blocking(move || {
+                run_blocking_work(move || {
                     (
                         documents.clone(),
                         documents.get_or_encode(kind, accepts_gzip),
@@ -219,7 +219,7 @@ impl ResponseCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::{encoded::GZIP_FROM_BYTES, tests::recorded_state};
+    use crate::http::{encoded::GZIP_BODY_BYTES_MIN, tests::recorded_state};
 
     #[tokio::test]
     async fn document_is_encoded_once_per_snapshot() {
@@ -250,7 +250,7 @@ mod tests {
             CachedBodies::from_view(&View::from_snapshot(recorded_state("api-state.json")));
         let [plain, first, second] = [false, true, true]
             .map(|gzip| documents.get_or_encode(CatalogBodyKind::Services, gzip));
-        assert!(!plain.is_gzipped && plain.bytes.len() > GZIP_FROM_BYTES);
+        assert!(!plain.is_gzipped && plain.bytes.len() > GZIP_BODY_BYTES_MIN);
         assert!(first.is_gzipped && first.bytes.len() < plain.bytes.len() / 3);
         assert_eq!(first.bytes.as_ptr(), second.bytes.as_ptr());
         let small = documents.get_or_encode(CatalogBodyKind::Summaries, true);
@@ -267,6 +267,6 @@ mod tests {
             assert_eq!(first.as_ptr(), again.as_ptr());
             assert_eq!(documents.service_body(form, "unknown"), None);
         }
-        assert_eq!(documents.service("frontend").unwrap().len(), 3);
+        assert_eq!(documents.instances_of_service("frontend").unwrap().len(), 3);
     }
 }

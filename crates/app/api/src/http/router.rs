@@ -18,7 +18,7 @@ pub(super) enum ApiEndpoint {
     /// `/`: redirects to the web page.
     Home,
     /// The web page, or one of its files.
-    Ui(&'static ui::File),
+    Ui(&'static ui::StaticFile),
     /// `/ui/index.html`, which redirects to the page.
     UiIndexRedirect,
     /// Go Sidecar's text page.
@@ -133,9 +133,11 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
     };
     match *segments {
         [""] => get(ApiEndpoint::Home),
-        ["ui"] | ["ui", ""] => read(ApiEndpoint::Ui(ui::page())),
+        ["ui"] | ["ui", ""] => read(ApiEndpoint::Ui(ui::index_file())),
         ["ui", "index.html"] => read(ApiEndpoint::UiIndexRedirect),
-        ["ui", name] => read(ApiEndpoint::Ui(ui::file(name).ok_or(RouteError::NotFound)?)),
+        ["ui", name] => read(ApiEndpoint::Ui(
+            ui::file_by_name(name).ok_or(RouteError::NotFound)?,
+        )),
         ["servers"] => get(ApiEndpoint::Servers),
         ["debug", "pprof", "profile"] => get(ApiEndpoint::Profile),
         ["metrics"] => read(ApiEndpoint::Metrics),
@@ -180,7 +182,7 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
             let v2_endpoint = v2::resolve(rest, percent_decode).ok_or(RouteError::NotFound)?;
             read(ApiEndpoint::V2(v2_endpoint))
         }
-        ["api", "services", file] => get(one_service(file).ok_or(RouteError::NotFound)?),
+        ["api", "services", file] => get(resolve_service_file(file).ok_or(RouteError::NotFound)?),
         ["api", file] if !file.is_empty() => match (method, legacy_endpoint(file)) {
             (&Method::OPTIONS, _) => Ok(ApiEndpoint::Preflight),
             (_, Some(target)) => get(target),
@@ -218,7 +220,7 @@ fn legacy_endpoint(file: &str) -> Option<ApiEndpoint> {
 }
 
 /// Resolves `NAME.json`; the name may contain dots, and percent-encoded slashes.
-fn one_service(file: &str) -> Option<ApiEndpoint> {
+fn resolve_service_file(file: &str) -> Option<ApiEndpoint> {
     let file = percent_decode(file)?;
     let (name, extension) = file.rsplit_once('.')?;
     if name.is_empty() || extension.is_empty() {
@@ -390,8 +392,8 @@ mod tests {
         ] {
             assert_eq!(get(path), Err(RouteError::Moved(clean.into())), "{path}");
         }
-        assert_eq!(get("/ui/"), Ok(ApiEndpoint::Ui(ui::page())));
-        let style = ui::file("style.css").unwrap();
+        assert_eq!(get("/ui/"), Ok(ApiEndpoint::Ui(ui::index_file())));
+        let style = ui::file_by_name("style.css").unwrap();
         assert_eq!(get("/ui/style.css"), Ok(ApiEndpoint::Ui(style)));
         assert_eq!(get("/ui/other.css"), Err(RouteError::NotFound));
         assert_eq!(get("/"), Ok(ApiEndpoint::Home));

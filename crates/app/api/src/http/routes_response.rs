@@ -3,7 +3,7 @@
 //! routes.
 
 use catalog::{Protocol, ProxyMode};
-use routes::{Destination, Endpoint, Exclusion, ExclusionReason, Route, Routes};
+use routes::{Destination, Endpoint, ExclusionReason, Route, RouteExclusion, Routes};
 
 use crate::schema::{self, Mode, RouteObstacle};
 
@@ -13,42 +13,42 @@ pub fn build(routes: &Routes) -> schema::Routes {
     let named = routes.named.values().flat_map(|service| &service.ports);
     let named = named.filter(|(_, named)| !named.is_vacant());
     schema::Routes {
-        routes: Vec::from_iter(tcp.map(|(port, tcp)| route(port, tcp, tcp.mode.into()))),
-        udp_routes: Vec::from_iter(udp.map(|(port, udp)| route(*port, udp, Mode::Udp))),
-        named_routes: Vec::from_iter(
-            named.map(|((protocol, port), named)| route(*port, named, mode(*protocol, named.mode))),
-        ),
-        excluded: routes.excluded.iter().map(exclusion).collect(),
+        routes: Vec::from_iter(tcp.map(|(port, tcp)| to_api_route(port, tcp, tcp.mode.into()))),
+        udp_routes: Vec::from_iter(udp.map(|(port, udp)| to_api_route(*port, udp, Mode::Udp))),
+        named_routes: Vec::from_iter(named.map(|((protocol, port), named)| {
+            to_api_route(*port, named, to_api_mode(*protocol, named.mode))
+        })),
+        excluded: routes.excluded.iter().map(to_api_exclusion).collect(),
     }
 }
 
 /// Returns a port's mode as the API reports it.
-pub(super) fn mode(protocol: Protocol, mode: ProxyMode) -> Mode {
+pub(super) fn to_api_mode(protocol: Protocol, mode: ProxyMode) -> Mode {
     match protocol {
         Protocol::Tcp => mode.into(),
         Protocol::Udp => Mode::Udp,
     }
 }
 
-fn route(service_port: u16, route: &Route, mode: Mode) -> schema::Route {
+fn to_api_route(service_port: u16, route: &Route, mode: Mode) -> schema::Route {
     schema::Route {
         service_port,
         service: route.service.clone(),
         mode,
-        endpoints: route.endpoints.iter().map(endpoint).collect(),
-        reserve: route.reserve.iter().map(endpoint).collect(),
-        silent: route.silent.iter().map(endpoint).collect(),
+        endpoints: route.endpoints.iter().map(to_api_endpoint).collect(),
+        reserve: route.reserve.iter().map(to_api_endpoint).collect(),
+        silent: route.silent.iter().map(to_api_endpoint).collect(),
         private: route.is_private,
         balancing: route.balancing.as_ref().map(|balancing| schema::Balancing {
             sticky: balancing.sticky.as_ref().map(ToString::to_string),
             closes: balancing.closes,
-            draining: balancing.draining.iter().map(endpoint).collect(),
-            standby: balancing.standby.iter().map(endpoint).collect(),
+            draining: balancing.draining.iter().map(to_api_endpoint).collect(),
+            standby: balancing.standby.iter().map(to_api_endpoint).collect(),
         }),
     }
 }
 
-fn endpoint(endpoint: &Endpoint) -> schema::Endpoint {
+fn to_api_endpoint(endpoint: &Endpoint) -> schema::Endpoint {
     let (address, via) = address_and_via(endpoint.destination());
     schema::Endpoint {
         hostname: endpoint.hostname.clone(),
@@ -61,24 +61,24 @@ fn endpoint(endpoint: &Endpoint) -> schema::Endpoint {
 
 /// Returns the address of the instance, and that of the tunnel if there is one.
 pub(super) fn address_and_via(destination: Destination) -> (String, Option<String>) {
-    let via = destination.via().map(|via| via.to_string());
-    (destination.instance().to_string(), via)
+    let via = destination.tunnel_address().map(|via| via.to_string());
+    (destination.instance_address().to_string(), via)
 }
 
-fn exclusion(exclusion: &Exclusion) -> schema::Exclusion {
+fn to_api_exclusion(exclusion: &RouteExclusion) -> schema::Exclusion {
     schema::Exclusion {
         service_port: exclusion.service_port,
         protocol: exclusion.protocol.as_str().into(),
         service: exclusion.service.clone(),
         hostname: exclusion.hostname.clone(),
         id: exclusion.id.clone(),
-        reason: reason(&exclusion.reason),
+        reason: to_api_reason(&exclusion.reason),
         explanation: exclusion.reason.to_string(),
     }
 }
 
 /// Converts the reason for a route exclusion to its stable API identifier.
-pub(super) fn reason(reason: &ExclusionReason) -> RouteObstacle {
+pub(super) fn to_api_reason(reason: &ExclusionReason) -> RouteObstacle {
     match reason {
         ExclusionReason::PortOwnedBy(_) | ExclusionReason::PortReserved => RouteObstacle::PortOwned,
         ExclusionReason::UnknownMode(_) => RouteObstacle::UnknownMode,

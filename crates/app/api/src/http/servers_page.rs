@@ -6,16 +6,16 @@
 use catalog::{Service, Snapshot, Timestamp};
 
 /// Returns the page as of `now`.
-pub(super) fn page(snapshot: &Snapshot, now: Timestamp) -> String {
+pub(super) fn render_page(snapshot: &Snapshot, now: Timestamp) -> String {
     let mut out = String::with_capacity(1024);
     out.push_str(concat!(
         "\n \t\t\t<head>\n \t\t\t<meta http-equiv=\"refresh\" content=\"4\">\n \t\t\t</head>\n",
         "\t    \t<pre>Services ------------------------------\n"
     ));
     for host in snapshot.hosts.values() {
-        line(
+        push_escaped_line(
             &mut out,
-            format_args!("  {}: ({})", host.name, age(host.last_updated, now)),
+            format_args!("  {}: ({})", host.name, format_age(host.last_updated, now)),
         );
         let mut services: Vec<&Service> = host.services().map(AsRef::as_ref).collect();
         services.sort_by_key(|service| (&service.name, &service.id));
@@ -25,7 +25,7 @@ pub(super) fn page(snapshot: &Snapshot, now: Timestamp) -> String {
                 .iter()
                 .map(|port| format!("{}->{}", port.service_port, port.port))
                 .collect();
-            line(
+            push_escaped_line(
                 &mut out,
                 format_args!(
                     "      {} {:<30} {:<15} {:<45}  {:<15} {:<9}",
@@ -33,7 +33,7 @@ pub(super) fn page(snapshot: &Snapshot, now: Timestamp) -> String {
                     service.name,
                     ports.join(","),
                     service.image,
-                    age(service.updated, now),
+                    format_age(service.updated, now),
                     service.status,
                 ),
             );
@@ -42,14 +42,14 @@ pub(super) fn page(snapshot: &Snapshot, now: Timestamp) -> String {
     }
     out.push_str("\nCluster Hosts -------------------------\n");
     for member in snapshot.members.keys() {
-        line(&mut out, format_args!("    {member}"));
+        push_escaped_line(&mut out, format_args!("    {member}"));
     }
     out.push_str("---------------------------------------</pre>");
     out
 }
 
 /// Appends a line. It is escaped after formatting, so that columns keep their width on the screen.
-fn line(out: &mut String, text: std::fmt::Arguments<'_>) {
+fn push_escaped_line(out: &mut String, text: std::fmt::Arguments<'_>) {
     for character in text.to_string().chars() {
         match character {
             '&' => out.push_str("&amp;"),
@@ -64,9 +64,9 @@ fn line(out: &mut String, text: std::fmt::Arguments<'_>) {
 }
 
 /// Returns the age in the largest unit that is exceeded. Both times are rounded to seconds first.
-fn age(when: Timestamp, now: Timestamp) -> String {
-    const SECOND: i128 = 1_000_000_000;
-    const UNITS: [(u32, &str); 4] = [
+fn format_age(when: Timestamp, now: Timestamp) -> String {
+    const NANOS_PER_SECOND: i128 = 1_000_000_000;
+    const AGE_UNITS: [(u32, &str); 4] = [
         (7 * 86_400, "weeks"),
         (86_400, "days"),
         (3_600, "hours"),
@@ -75,12 +75,14 @@ fn age(when: Timestamp, now: Timestamp) -> String {
     if when <= Timestamp::EPOCH {
         return "never".to_owned();
     }
-    let rounded = |time: Timestamp| (time.as_unix_nanos() + SECOND / 2).div_euclid(SECOND);
+    let rounded = |time: Timestamp| {
+        (time.as_unix_nanos() + NANOS_PER_SECOND / 2).div_euclid(NANOS_PER_SECOND)
+    };
     let seconds = u32::try_from((rounded(now) - rounded(when)).max(0)).unwrap_or(u32::MAX);
     if seconds <= 1 {
         return "1.0 sec ago".to_owned();
     }
-    let unit = UNITS.iter().find(|(length, _)| seconds > *length);
+    let unit = AGE_UNITS.iter().find(|(length, _)| seconds > *length);
     let (length, name) = unit.copied().unwrap_or((1, "secs"));
     format!("{:.1} {name} ago", f64::from(seconds) / f64::from(length))
 }
@@ -115,12 +117,12 @@ mod tests {
     fn page_matches_the_recording() {
         let snapshot = recorded_state("api-state.json");
         assert_eq!(
-            page(&snapshot, at("2026-11-22T07:34:04.9Z")),
+            render_page(&snapshot, at("2026-11-22T07:34:04.9Z")),
             recorded("servers.txt")
         );
         let mut snapshot = recorded_state("after-kill-state.json");
         snapshot.members.remove_mut("web-03");
-        let page = page(&snapshot, at("2026-11-22T07:35:49.9Z"));
+        let page = render_page(&snapshot, at("2026-11-22T07:35:49.9Z"));
         assert_eq!(page, recorded("after-kill-servers.txt"));
     }
 
@@ -139,7 +141,7 @@ mod tests {
             ("0001-01-01T00:00:00Z", "never"),
             ("1970-01-01T00:00:00Z", "never"),
         ] {
-            assert_eq!(age(at(when), now), text, "{when}");
+            assert_eq!(format_age(at(when), now), text, "{when}");
         }
     }
 
@@ -150,7 +152,7 @@ mod tests {
         snapshot
             .members
             .insert_mut(name.into(), ExpiryPolicy::Membership);
-        let page = page(&snapshot, Timestamp::EPOCH);
+        let page = render_page(&snapshot, Timestamp::EPOCH);
         assert!(
             page.contains("    &lt;script>alert(&#39;x&#39;)&lt;/script>\n"),
             "{page}"

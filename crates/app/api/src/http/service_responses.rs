@@ -10,18 +10,18 @@ use serde::{Serialize, Serializer};
 
 use crate::schema::{
     Condition, ConditionContext, Counts, Instance, Instances, ServiceSummary, ServiceTraffic,
-    Services, by_name, encode,
+    Services, encode, instances_by_service,
 };
 
 /// Number of instances and services in a snapshot.
 #[derive(Debug)]
-pub(super) struct Totals {
+pub(super) struct CatalogTotals {
     pub(super) instances: Counts,
     /// Services with an instance that is not removed.
     pub(super) services: usize,
 }
 
-impl Totals {
+impl CatalogTotals {
     pub(super) fn from_snapshot(snapshot: &Snapshot) -> Self {
         let existing = snapshot
             .services_including_departed()
@@ -40,20 +40,30 @@ fn is_removed(snapshot: &Snapshot, record: &Service) -> bool {
 
 /// Marks the services of a traffic summary that are down. This includes services that still get
 /// traffic after the catalog has forgotten them.
-pub(super) fn mark_down(snapshot: &Snapshot, homes: &Homes, services: &mut [ServiceTraffic]) {
-    let (by_name, expected) = (by_name(snapshot), ConditionContext::new(snapshot, homes));
+pub(super) fn mark_down_services(
+    snapshot: &Snapshot,
+    homes: &Homes,
+    services: &mut [ServiceTraffic],
+) {
+    let (by_name, expected) = (
+        instances_by_service(snapshot),
+        ConditionContext::new(snapshot, homes),
+    );
     for service in services {
         let instances = by_name.get(&*service.name).map_or(&[][..], Vec::as_slice);
-        service.down = Condition::of(instances, &expected, service.failing) == Condition::Down;
+        service.down =
+            Condition::from_instances(instances, &expected, service.failing) == Condition::Down;
     }
 }
 
 /// `/api/v2/services`: one summary per service.
 pub(super) fn encode_summaries(snapshot: &Snapshot, routes: &Routes, homes: &Homes) -> String {
     let expected = ConditionContext::new(snapshot, homes);
-    let services = by_name(snapshot).into_iter().map(|(name, instances)| {
-        ServiceSummary::from_instances(name, &instances, routes, &expected)
-    });
+    let services = instances_by_service(snapshot)
+        .into_iter()
+        .map(|(name, instances)| {
+            ServiceSummary::from_instances(name, &instances, routes, &expected)
+        });
     encode(&Services {
         version: snapshot.changes,
         services: services.collect(),
@@ -88,8 +98,8 @@ pub(super) fn encode_instances<'a>(
 #[cfg(test)]
 mod tests {
     use catalog::{
-        Author, CatalogState, DecisionContext, DepartedHost, Departure, ExpiryPolicy, HomeReason,
-        Port, PortAccess, Status, json,
+        CatalogState, DecisionContext, DepartedHost, Departure, ExpiryPolicy, HomeReason, Port,
+        PortAccess, RecordAuthor, Status, json,
     };
 
     use super::*;
@@ -125,10 +135,10 @@ mod tests {
                     record.traits.set_project("db,web,worker");
                 }
                 if ["restored", "stranded"].contains(&kind) {
-                    record.traits.set_data();
+                    record.traits.set_has_data();
                 }
                 if kind == "worker" {
-                    record.traits.set_refusing(&[80]);
+                    record.traits.set_refusing_ports(&[80]);
                 }
                 record.status = match status {
                     "Gone" => Status::Tombstone,
@@ -138,7 +148,7 @@ mod tests {
                     _ => Status::Alive,
                 };
                 match host {
-                    "a" => drop(state.apply(record, Author::Own, now).unwrap()),
+                    "a" => drop(state.apply(record, RecordAuthor::Own, now).unwrap()),
                     _ => lost.push(record.into()),
                 }
             }
@@ -166,7 +176,9 @@ mod tests {
         };
         let mut homes = Homes::default();
         for (service, host) in [("shop/restored", "a"), ("shop/stranded", "b")] {
-            homes.decide(service, Some(host), occasion).unwrap();
+            homes
+                .record_decision(service, Some(host), occasion)
+                .unwrap();
         }
         homes
     }
@@ -244,7 +256,7 @@ mod tests {
                 failing,
                 ..ServiceTraffic::default()
             }];
-            mark_down(&cluster(), &homes(), &mut services);
+            mark_down_services(&cluster(), &homes(), &mut services);
             assert_eq!(services[0].down, down, "{name}");
         }
     }

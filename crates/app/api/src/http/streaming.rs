@@ -17,7 +17,7 @@ pub(super) trait ChunkSource: Send + 'static {
 /// Returns a body that streams a reader's chunks and holds a watcher permit. Each chunk is
 /// requested only after the previous one was consumed. After `shutdown`, the body ends as soon as
 /// no chunk is ready.
-pub(super) fn body(
+pub(super) fn streaming_body(
     reader: impl ChunkSource,
     shutdown: CancellationToken,
     permit: OwnedSemaphorePermit,

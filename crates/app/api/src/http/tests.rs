@@ -20,8 +20,8 @@ use axum::{
     http::{HeaderMap, Request, request::Parts},
 };
 use catalog::{
-    Author, CatalogState, Change, ExpiryPolicy, Now, Port, Service, Snapshot, Status, Timestamp,
-    json,
+    CatalogState, Change, ExpiryPolicy, Now, Port, RecordAuthor, Service, Snapshot, Status,
+    Timestamp, json,
 };
 use futures_util::{FutureExt as _, StreamExt as _};
 use memberlist::Member;
@@ -68,7 +68,7 @@ fn merged(records: Vec<Service>) -> Snapshot {
         state.member_up(member, ExpiryPolicy::Refresh, now);
     }
     for record in records {
-        state.apply(record, Author::Peer, now).unwrap();
+        state.apply(record, RecordAuthor::Peer, now).unwrap();
     }
     state.snapshot().clone()
 }
@@ -167,7 +167,7 @@ impl Agent {
         let last = format!(
             r#""last":"{}-{}""#,
             self.epoch,
-            self.changes.borrow().last()
+            self.changes.borrow().last_entry_number()
         );
         while !self.event_log.changes_since(None).contains(&last) {
             tokio::task::yield_now().await;
@@ -262,7 +262,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
     let api = Api {
         views_rx,
         local,
-        envoy_v1: EnvoyV1 {
+        envoy_v1: EnvoyV1Settings {
             bind: "192.168.168.168".parse().unwrap(),
             use_hostnames: false,
             entrance: net::api_alias::ApiAlias::new(([0, 0, 0, 0], 7777).into(), 7946),
@@ -270,7 +270,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         routing_tx,
         traffic: traffic::ClusterTraffic::default(),
         history: history::collect::ClusterHistory::default(),
-        access: Arc::new(Access::new(None, false, vec!["web-01".to_owned()])),
+        access: Arc::new(AccessPolicy::new(None, false, vec!["web-01".to_owned()])),
         tls: None,
         metrics: Arc::new(|| "sidecar_up 1\n".to_owned()),
         ready_rx,

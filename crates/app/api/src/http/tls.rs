@@ -34,11 +34,11 @@ pub struct TlsFiles {
 }
 
 /// Largest accepted file, in bytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const PEM_FILE_BYTES_MAX: u64 = 1 << 20;
 /// Timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// First byte of a TLS handshake.
-const HANDSHAKE_BYTE: u8 = 22;
+const HANDSHAKE_RECORD_TYPE: u8 = 22;
 /// Response to a client that does not begin a TLS handshake.
 const PLAINTEXT_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\r\n\
     Connection: close\r\nContent-Length: 86\r\n\r\n\
@@ -46,11 +46,11 @@ const PLAINTEXT_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: ap
 
 /// Encrypts accepted connections.
 #[derive(Debug, Clone)]
-pub struct Tls {
+pub struct TlsTerminator {
     config_rx: watch::Receiver<Option<Arc<ServerConfig>>>,
 }
 
-impl Tls {
+impl TlsTerminator {
     /// Returns the acceptor, and the reloader that provides its certificate.
     pub fn new() -> (Self, CertificateReloader) {
         let (config_tx, config_rx) = watch::channel(None);
@@ -62,7 +62,7 @@ impl Tls {
         let config = self.config_rx.borrow().clone()?;
         let handshake = async {
             let mut first = [0];
-            if stream.peek(&mut first).await.ok()? == 1 && first[0] != HANDSHAKE_BYTE {
+            if stream.peek(&mut first).await.ok()? == 1 && first[0] != HANDSHAKE_RECORD_TYPE {
                 let mut stream = stream;
                 // Read the request first: closing a socket with unread data resets it, and the
                 // client would lose the response.
@@ -91,14 +91,14 @@ pub struct CertificateReloader {
 
 impl CertificateReloader {
     /// Reads the files now, when they change, and on each reload.
-    pub async fn follow(self, files: TlsFiles, reloads_rx: watch::Receiver<u64>) {
+    pub async fn watch_files(self, files: TlsFiles, reloads_rx: watch::Receiver<u64>) {
         let paths = [&files.certificate, &files.key];
-        let mut watcher = FileWatcher::new(&paths).reloaded_by(reloads_rx);
+        let mut watcher = FileWatcher::new(&paths).with_reload_trigger(reloads_rx);
         let mut reporter = Reporter::default();
         loop {
             watcher.changed().await;
             let wanted = files.clone();
-            match sys::task::blocking(move || load(&wanted)).await {
+            match sys::task::run_blocking_work(move || load(&wanted)).await {
                 Ok(config) => {
                     let is_first = self.config_tx.borrow().is_none();
                     self.config_tx.send_replace(Some(Arc::new(config)));
@@ -133,8 +133,8 @@ impl CertificateReloader {
 /// Names the invalid file and the reason. Contains no part of a key.
 fn load(files: &TlsFiles) -> Result<ServerConfig, String> {
     let (certificate, key) = (&files.certificate, &files.key);
-    let chain = read(certificate, pem::certificates)?;
-    let parsed = read(key, pem::private_key)?;
+    let chain = read_pem_file(certificate, pem::parse_certificates)?;
+    let parsed = read_pem_file(key, pem::parse_private_key)?;
     let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
@@ -148,8 +148,11 @@ fn load(files: &TlsFiles) -> Result<ServerConfig, String> {
     Ok(config)
 }
 
-fn read<T>(path: &Path, parse: impl Fn(&[u8]) -> Result<T, PemError>) -> Result<T, String> {
-    let text = user_file::read_pem(path, FILE_BYTES_MAX);
+fn read_pem_file<T>(
+    path: &Path,
+    parse: impl Fn(&[u8]) -> Result<T, PemError>,
+) -> Result<T, String> {
+    let text = user_file::read_pem(path, PEM_FILE_BYTES_MAX);
     let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
     parse(text.as_bytes()).map_err(|error| format!("{}: {error}", path.display()))
 }

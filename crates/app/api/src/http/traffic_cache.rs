@@ -8,12 +8,12 @@
 use std::sync::Arc;
 
 use tokio::{sync::Mutex, time::Instant};
-use traffic::{TrafficSummary, WINDOWS};
+use traffic::{SUMMARY_WINDOWS, TrafficSummary};
 
 use super::encoded::CachedEncodings;
 
 /// The latest traffic summary for each time window.
-pub(super) type SummaryCache = [Mutex<Option<Arc<CachedSummary>>>; WINDOWS.len()];
+pub(super) type SummaryCache = [Mutex<Option<Arc<CachedSummary>>>; SUMMARY_WINDOWS.len()];
 
 #[derive(Debug)]
 pub(super) struct CachedSummary {

@@ -15,11 +15,11 @@ use tracing::{info, warn};
 
 use sys::fnv1a;
 
-use super::embedded::{Embedded, embed};
+use super::embedded::{EmbeddedFile, embed};
 
-pub(super) const HTML: &str = "text/html; charset=utf-8";
-const CSS: &str = "text/css; charset=utf-8";
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+pub(super) const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
+const CSS_CONTENT_TYPE: &str = "text/css; charset=utf-8";
+const SCRIPT_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 
 /// Content security policy: the page may load scripts and styles from its own files and connect to
 /// its own agent, nothing else.
@@ -27,19 +27,19 @@ pub(super) const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src
     img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Largest replacement of an embedded file, in bytes.
-const REPLACEMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
+const OVERRIDE_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A static file of the web UI.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct File {
+pub(super) struct StaticFile {
     /// The file's name below `/ui/`.
     pub name: &'static str,
     /// The file's media type.
     pub kind: &'static str,
-    content: &'static Embedded,
+    content: &'static EmbeddedFile,
 }
 
-impl File {
+impl StaticFile {
     fn text(&self) -> &'static str {
         self.content.text()
     }
@@ -59,35 +59,35 @@ impl WebUi {
     /// cannot be read, the error is logged and the embedded file is served.
     pub fn load(directory: Option<&Path>) -> Self {
         Self {
-            replacements: directory.map(replacements).unwrap_or_default(),
+            replacements: directory.map(load_override_files).unwrap_or_default(),
             version: OnceLock::new(),
         }
     }
 
     /// Hash of all files.
-    fn version(&self) -> u64 {
+    fn content_hash(&self) -> u64 {
         let hash = || fnv1a(FILES.iter().flat_map(|file| self.text(file)));
         *self.version.get_or_init(hash)
     }
 
     /// Returns the content of a file.
-    pub(super) fn text(&self, file: &File) -> Bytes {
+    pub(super) fn text(&self, file: &StaticFile) -> Bytes {
         let replacement = self.replacements.get(file.name).cloned();
         replacement.unwrap_or_else(|| Bytes::from_static(file.text().as_bytes()))
     }
 
     /// Returns the entity tag of a file. It changes whenever any file of the page changes, and only
     /// then: a browser must not mix files of two agent versions.
-    pub(super) fn tag(&self, file: &File) -> String {
-        format!("\"{:016x}-{}\"", self.version(), file.name)
+    pub(super) fn etag(&self, file: &StaticFile) -> String {
+        format!("\"{:016x}-{}\"", self.content_hash(), file.name)
     }
 }
 
-fn replacements(directory: &Path) -> HashMap<&'static str, Bytes> {
+fn load_override_files(directory: &Path) -> HashMap<&'static str, Bytes> {
     let mut replacements = HashMap::new();
     for file in FILES {
         let path = directory.join(file.name);
-        match read(&path) {
+        match read_override_file(&path) {
             Ok(bytes) => {
                 info!(path = %path.display(), "this file overrides a built-in web UI file");
                 replacements.insert(file.name, bytes);
@@ -103,11 +103,11 @@ fn replacements(directory: &Path) -> HashMap<&'static str, Bytes> {
     replacements
 }
 
-fn read(path: &Path) -> io::Result<Bytes> {
+fn read_override_file(path: &Path) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
-    let mut file = OnDisk::open(path)?.take(REPLACEMENT_BYTES_MAX + 1);
-    if file.read_to_end(&mut bytes)? as u64 > REPLACEMENT_BYTES_MAX {
-        let text = format!("it has more than {REPLACEMENT_BYTES_MAX} bytes");
+    let mut file = OnDisk::open(path)?.take(OVERRIDE_FILE_BYTES_MAX + 1);
+    if file.read_to_end(&mut bytes)? as u64 > OVERRIDE_FILE_BYTES_MAX {
+        let text = format!("it has more than {OVERRIDE_FILE_BYTES_MAX} bytes");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
     }
     Ok(bytes.into())
@@ -116,11 +116,11 @@ fn read(path: &Path) -> io::Result<Bytes> {
 macro_rules! files {
     ($($name:literal $kind:ident),* $(,)?) => {
         /// The files of the page; the first is the HTML document.
-        pub(super) static FILES: &[File] = &[$(File {
+        pub(super) static FILES: &[StaticFile] = &[$(StaticFile {
             name: $name,
             kind: $kind,
             content: {
-                static CONTENT: Embedded = embed!($name);
+                static CONTENT: EmbeddedFile = embed!($name);
                 &CONTENT
             },
         }),*];
@@ -128,45 +128,45 @@ macro_rules! files {
 }
 
 files! {
-    "index.html" HTML,
-    "style.css" CSS,
-    "first.js" SCRIPT,
-    "main.js" SCRIPT,
-    "address.js" SCRIPT,
-    "admissions.js" SCRIPT,
-    "breakdown.js" SCRIPT,
-    "calls.js" SCRIPT,
-    "causes.js" SCRIPT,
-    "changes.js" SCRIPT,
-    "charts.js" SCRIPT,
-    "commands.js" SCRIPT,
-    "dom.js" SCRIPT,
-    "explanation.js" SCRIPT,
-    "feed.js" SCRIPT,
-    "figures.js" SCRIPT,
-    "filter.js" SCRIPT,
-    "foldlist.js" SCRIPT,
-    "graph.js" SCRIPT,
-    "history.js" SCRIPT,
-    "hosts.js" SCRIPT,
-    "instances.js" SCRIPT,
-    "layout.js" SCRIPT,
-    "map.js" SCRIPT,
-    "overview.js" SCRIPT,
-    "routes.js" SCRIPT,
-    "services.js" SCRIPT,
-    "store.js" SCRIPT,
-    "token.js" SCRIPT,
-    "traffic.js" SCRIPT,
+    "index.html" HTML_CONTENT_TYPE,
+    "style.css" CSS_CONTENT_TYPE,
+    "first.js" SCRIPT_CONTENT_TYPE,
+    "main.js" SCRIPT_CONTENT_TYPE,
+    "address.js" SCRIPT_CONTENT_TYPE,
+    "admissions.js" SCRIPT_CONTENT_TYPE,
+    "breakdown.js" SCRIPT_CONTENT_TYPE,
+    "calls.js" SCRIPT_CONTENT_TYPE,
+    "causes.js" SCRIPT_CONTENT_TYPE,
+    "changes.js" SCRIPT_CONTENT_TYPE,
+    "charts.js" SCRIPT_CONTENT_TYPE,
+    "commands.js" SCRIPT_CONTENT_TYPE,
+    "dom.js" SCRIPT_CONTENT_TYPE,
+    "explanation.js" SCRIPT_CONTENT_TYPE,
+    "feed.js" SCRIPT_CONTENT_TYPE,
+    "figures.js" SCRIPT_CONTENT_TYPE,
+    "filter.js" SCRIPT_CONTENT_TYPE,
+    "foldlist.js" SCRIPT_CONTENT_TYPE,
+    "graph.js" SCRIPT_CONTENT_TYPE,
+    "history.js" SCRIPT_CONTENT_TYPE,
+    "hosts.js" SCRIPT_CONTENT_TYPE,
+    "instances.js" SCRIPT_CONTENT_TYPE,
+    "layout.js" SCRIPT_CONTENT_TYPE,
+    "map.js" SCRIPT_CONTENT_TYPE,
+    "overview.js" SCRIPT_CONTENT_TYPE,
+    "routes.js" SCRIPT_CONTENT_TYPE,
+    "services.js" SCRIPT_CONTENT_TYPE,
+    "store.js" SCRIPT_CONTENT_TYPE,
+    "token.js" SCRIPT_CONTENT_TYPE,
+    "traffic.js" SCRIPT_CONTENT_TYPE,
 }
 
 /// Returns the HTML document.
-pub(super) fn page() -> &'static File {
+pub(super) fn index_file() -> &'static StaticFile {
     &FILES[0]
 }
 
 /// Returns a file by its name.
-pub(super) fn file(name: &str) -> Option<&'static File> {
+pub(super) fn file_by_name(name: &str) -> Option<&'static StaticFile> {
     FILES.iter().find(|file| file.name == name)
 }
 
@@ -210,7 +210,7 @@ mod tests {
             }
         }
         for attribute in ["src=\"", "href=\""] {
-            for place in page().text().split(attribute).skip(1) {
+            for place in index_file().text().split(attribute).skip(1) {
                 let inner = ["/ui/", "/api/v2/", "data:", "#"];
                 assert!(
                     inner.iter().any(|start| place.starts_with(start)),
@@ -225,30 +225,33 @@ mod tests {
     fn files_of_a_directory_replace_embedded_files() {
         let own = WebUi::load(None);
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(WebUi::load(Some(directory.path())).version(), own.version());
+        assert_eq!(
+            WebUi::load(Some(directory.path())).content_hash(),
+            own.content_hash()
+        );
         fs::write(directory.path().join("style.css"), "body { color: red }").unwrap();
         // Too large, so the embedded file is served.
         let large = OnDisk::create(directory.path().join("main.js")).unwrap();
-        large.set_len(REPLACEMENT_BYTES_MAX + 1).unwrap();
+        large.set_len(OVERRIDE_FILE_BYTES_MAX + 1).unwrap();
         let changed = WebUi::load(Some(directory.path()));
         assert_eq!(
-            changed.text(file("style.css").unwrap()),
+            changed.text(file_by_name("style.css").unwrap()),
             "body { color: red }"
         );
         for name in ["main.js", "index.html"] {
-            let file = file(name).unwrap();
+            let file = file_by_name(name).unwrap();
             assert_eq!(changed.text(file), file.text());
-            assert_ne!(changed.tag(file), own.tag(file));
+            assert_ne!(changed.etag(file), own.etag(file));
         }
     }
 
     #[test]
     fn scripts_import_only_embedded_files() {
         let mut imports = 0;
-        for script in FILES.iter().filter(|file| file.kind == SCRIPT) {
+        for script in FILES.iter().filter(|file| file.kind == SCRIPT_CONTENT_TYPE) {
             for place in script.text().split(" from \"").skip(1) {
                 let path = place.split('"').next().unwrap();
-                let imported = path.strip_prefix("./").and_then(file);
+                let imported = path.strip_prefix("./").and_then(file_by_name);
                 assert!(imported.is_some(), "{path} in {}", script.name);
                 imports += 1;
             }

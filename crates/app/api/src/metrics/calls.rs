@@ -3,19 +3,19 @@
 use super::{Metrics, MetricsText, escape_label};
 
 impl Metrics {
-    pub(super) fn calls(&self, text: &mut MetricsText) {
+    pub(super) fn write_client_traffic(&self, text: &mut MetricsText) {
         let routes = self.views_rx.borrow().routes.clone();
         let totals = self.status.calls.totals(&routes).into_iter();
         let totals = Vec::from_iter(
             totals.map(|(name, total)| (format!("service=\"{}\"", escape_label(&name)), total)),
         );
-        text.help("Calls from this host's clients, as `sidecar top` counts them.")
+        text.begin_family("Calls from this host's clients, as `sidecar top` counts them.")
             .counter("sidecar_service_calls_total")
-            .each(&totals, |total| total.calls);
-        text.help("Failed calls from this host that the data plane detected.")
+            .add_each(&totals, |total| total.calls);
+        text.begin_family("Failed calls from this host that the data plane detected.")
             .counter("sidecar_service_call_errors_total")
-            .each(&totals, |total| total.errors);
-        text.help("Whether all data planes of this host report their calls. If not, the counts of calls are incomplete.")
+            .add_each(&totals, |total| total.errors);
+        text.begin_family("Whether all data planes of this host report their calls. If not, the counts of calls are incomplete.")
             .gauge("sidecar_calls_counted")
             .value(u8::from(self.status.calls.is_complete()));
     }

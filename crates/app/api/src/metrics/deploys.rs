@@ -7,7 +7,7 @@ use super::{MetricsText, escape_label};
 pub(crate) fn render(statuses: &[ServiceStatus]) -> String {
     let mut text = MetricsText::default();
     let mut series = text
-        .help("1 for each service that this host does not run as its last deploy intended, with the reason.")
+        .begin_family("1 for each service that this host does not run as its last deploy intended, with the reason.")
         .gauge("sidecar_deploy_difference");
     for status in statuses {
         if let Some(difference) = status.reported_difference() {

@@ -3,24 +3,24 @@
 use super::{Metrics, MetricsText};
 
 impl Metrics {
-    pub(super) fn dns(&self, text: &mut MetricsText) {
-        let Some(dns) = self.status.dns.as_ref().map(|status| status.current()) else {
+    pub(super) fn write_dns(&self, text: &mut MetricsText) {
+        let Some(dns) = self.status.dns.as_ref().map(|status| status.snapshot()) else {
             return;
         };
-        text.help("Whether the DNS server is listening.")
+        text.begin_family("Whether the DNS server is listening.")
             .gauge("sidecar_dns_listening")
             .value(u8::from(dns.listening.is_some()));
-        text.help("Services with a DNS name.")
+        text.begin_family("Services with a DNS name.")
             .gauge("sidecar_dns_services")
             .value(dns.services);
-        text.help("Truncated answers, which clients request again by TCP.")
+        text.begin_family("Truncated answers, which clients request again by TCP.")
             .counter("sidecar_dns_truncated_total")
             .value(dns.truncated);
-        text.help("Answers that the system could not send.")
+        text.begin_family("Answers that the system could not send.")
             .counter("sidecar_dns_unsent_total")
             .value(dns.unsent);
         let mut queries = text
-            .help("DNS queries, by type and result.")
+            .begin_family("DNS queries, by type and result.")
             .counter("sidecar_dns_queries_total");
         for (kind, results) in &dns.queries {
             for (result, count) in results {

@@ -6,60 +6,64 @@ use catalog::{Service, Snapshot};
 use routes::View;
 
 use super::{MetricsText, escape_label};
-use crate::schema::{Condition, ConditionContext, Counts, ServiceState, ServiceSummary, by_name};
+use crate::schema::{
+    Condition, ConditionContext, Counts, ServiceState, ServiceSummary, instances_by_service,
+};
 
 /// Maximum number of services that get their own time series.
-const SERVICES_MAX: usize = 2000;
+const SERVICES_WITH_SERIES_MAX: usize = 2000;
 
-type ByName<'a> = BTreeMap<&'a str, Vec<&'a Arc<Service>>>;
+type InstancesByService<'a> = BTreeMap<&'a str, Vec<&'a Arc<Service>>>;
 
 pub(super) fn render(view: &View, text: &mut MetricsText) {
     let snapshot = &*view.catalog;
-    let by_name = by_name(snapshot);
-    text.help("Name of this host, as a label; the value is always 1.")
+    let by_name = instances_by_service(snapshot);
+    text.begin_family("Name of this host, as a label; the value is always 1.")
         .gauge("sidecar_host_info")
         .add(
             format_args!("host=\"{}\"", escape_label(&snapshot.hostname)),
             1,
         );
     let mut dead = text
-        .help("1 for each dead host, until it returns or is forgotten.")
+        .begin_family("1 for each dead host, until it returns or is forgotten.")
         .gauge("sidecar_host_dead");
     for host in snapshot.departed.values().filter(|host| host.is_dead()) {
         dead.add(format_args!("host=\"{}\"", escape_label(&host.name)), 1);
     }
-    let mut services = services(snapshot, &by_name);
-    let omitted = services.len().saturating_sub(SERVICES_MAX);
+    let mut services = labelled_instance_counts(snapshot, &by_name);
+    let omitted = services.len().saturating_sub(SERVICES_WITH_SERIES_MAX);
     if omitted > 0 {
         // Keep the services that alerts need most: those that are down, then those with failing
         // checks.
         services.sort_by_key(|(_, counts)| (counts.alive > 0, counts.unhealthy == 0));
-        services.truncate(SERVICES_MAX);
+        services.truncate(SERVICES_WITH_SERIES_MAX);
     }
-    text.help("Healthy instances in the cluster: 0 while the service is down, no series once it is removed.")
+    text.begin_family("Healthy instances in the cluster: 0 while the service is down, no series once it is removed.")
         .gauge("sidecar_service_healthy_instances")
-        .each(&services, |counts| counts.alive);
-    text.help("Instances in the cluster whose check fails.")
+        .add_each(&services, |counts| counts.alive);
+    text.begin_family("Instances in the cluster whose check fails.")
         .gauge("sidecar_service_unhealthy_instances")
-        .each(&services, |counts| counts.unhealthy);
-    text.help("Services omitted from the instance gauges because there are too many. Healthy ones are omitted first.")
+        .add_each(&services, |counts| counts.unhealthy);
+    text.begin_family("Services omitted from the instance gauges because there are too many. Healthy ones are omitted first.")
         .gauge("sidecar_services_omitted")
         .value(omitted);
     render_causes(view, &by_name, text);
 }
 
-fn render_causes(view: &View, by_name: &ByName<'_>, text: &mut MetricsText) {
+fn render_causes(view: &View, by_name: &InstancesByService<'_>, text: &mut MetricsText) {
     let mut series = text
-        .help("1 for each reason why a service is down or degraded, with its code in the API.")
+        .begin_family(
+            "1 for each reason why a service is down or degraded, with its code in the API.",
+        )
         .gauge("sidecar_service_cause");
     let expected = ConditionContext::new(&view.catalog, &view.host.homes);
     let faulty = by_name.iter().filter(|(_, instances)| {
         matches!(
-            Condition::of(instances, &expected, false),
+            Condition::from_instances(instances, &expected, false),
             Condition::Down | Condition::Degraded
         )
     });
-    for (name, instances) in faulty.take(SERVICES_MAX) {
+    for (name, instances) in faulty.take(SERVICES_WITH_SERIES_MAX) {
         for cause in ServiceSummary::from_instances(name, instances, &view.routes, &expected).causes
         {
             series.add(
@@ -75,7 +79,10 @@ fn render_causes(view: &View, by_name: &ByName<'_>, text: &mut MetricsText) {
 }
 
 /// Returns the labels and instances of the services that are not removed.
-fn services(snapshot: &Snapshot, by_name: &ByName<'_>) -> Vec<(String, Counts)> {
+fn labelled_instance_counts(
+    snapshot: &Snapshot,
+    by_name: &InstancesByService<'_>,
+) -> Vec<(String, Counts)> {
     let services = by_name
         .iter()
         .map(|(name, instances)| {
@@ -93,7 +100,7 @@ fn services(snapshot: &Snapshot, by_name: &ByName<'_>) -> Vec<(String, Counts)> 
 #[cfg(test)]
 pub(super) mod tests {
     use catalog::{
-        Author, CatalogState, DepartedHost, Departure, ExpiryPolicy, Service, Status, json,
+        CatalogState, DepartedHost, Departure, ExpiryPolicy, RecordAuthor, Service, Status, json,
     };
 
     use super::*;
@@ -116,7 +123,7 @@ pub(super) mod tests {
         state.member_up("a", ExpiryPolicy::Membership, now);
         for (name, status) in services {
             state
-                .apply(record("a", name, *status), Author::Own, now)
+                .apply(record("a", name, *status), RecordAuthor::Own, now)
                 .unwrap();
         }
         let dead = DepartedHost {
@@ -134,7 +141,8 @@ pub(super) mod tests {
 
     #[test]
     fn services_that_are_down_keep_their_series_among_too_many() {
-        let healthy = (0..SERVICES_MAX).map(|number| (format!("a{number}"), Status::Alive));
+        let healthy =
+            (0..SERVICES_WITH_SERIES_MAX).map(|number| (format!("a{number}"), Status::Alive));
         let mut services = Vec::from_iter(healthy);
         services.push(("sick".to_owned(), Status::Unhealthy));
         services.push(("removed".to_owned(), Status::Tombstone));

@@ -1,39 +1,41 @@
 //! Metrics of the built-in data plane: by ServicePort, and by endpoint.
 
-use super::{MetricsText, UDP, escape_label};
+use super::{MetricsText, UDP_LABEL, escape_label};
 use proxy::builtin::{
     BUCKET_BOUNDS_MICROS, EndpointStatus, ListenState, PlaneStatus, PortStatus, RequestStatus,
     TunnelStatus,
 };
 
 /// Maximum number of endpoints that get their own time series. Each takes up to 30 lines, or 4 KiB.
-const ENDPOINTS_MAX: usize = 10_000;
+const ENDPOINTS_WITH_SERIES_MAX: usize = 10_000;
 
 /// Writes all metrics of the data plane.
 pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     let tcp = plane.ports.iter().map(|port| (port, ""));
-    let udp = plane.udp.iter().map(|port| (port, UDP));
+    let udp = plane.udp.iter().map(|port| (port, UDP_LABEL));
     let ports = tcp.chain(udp).map(|((service_port, port), protocol)| {
         let service = escape_label(&port.service);
         let labels = format!("service_port=\"{service_port}\",service=\"{service}\"{protocol}");
         (labels, &**port)
     });
     let ports: Vec<(String, &PortStatus)> = ports.collect();
-    let endpoints = listed_endpoints(&ports);
+    let endpoints = endpoints_with_series(&ports);
     let total: usize = ports.iter().map(|(_, port)| port.endpoints.len()).sum();
     write_ports(&ports, text);
-    text.help("Endpoints without series of their own, because there are too many.")
+    text.begin_family("Endpoints without series of their own, because there are too many.")
         .gauge("sidecar_proxy_endpoints_omitted")
         .value(total - endpoints.len());
     write_endpoints(&endpoints, text);
     write_requests(&endpoints, text);
-    text.help("Lines missing from the access log because they could not be written fast enough.")
-        .counter("sidecar_proxy_access_lines_dropped_total")
-        .value(plane.access_lines_dropped);
-    text.help("Panics in the built-in proxy.")
+    text.begin_family(
+        "Lines missing from the access log because they could not be written fast enough.",
+    )
+    .counter("sidecar_proxy_access_lines_dropped_total")
+    .value(plane.access_lines_dropped);
+    text.begin_family("Panics in the built-in proxy.")
         .counter("sidecar_proxy_panics_total")
         .value(plane.panics);
-    text.help("UDP sessions that ended early to make room.")
+    text.begin_family("UDP sessions that ended early to make room.")
         .counter("sidecar_proxy_udp_sessions_evicted_total")
         .value(plane.udp_sessions_evicted);
     if let Some(tunnels) = &plane.tunnels {
@@ -43,7 +45,9 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
 
 /// Returns the endpoints that get their own series, with their labels. If there are too many, those
 /// that clients have used take priority.
-fn listed_endpoints<'a>(ports: &[(String, &'a PortStatus)]) -> Vec<(String, &'a EndpointStatus)> {
+fn endpoints_with_series<'a>(
+    ports: &[(String, &'a PortStatus)],
+) -> Vec<(String, &'a EndpointStatus)> {
     let all = ports.iter().flat_map(|(labels, port)| {
         let endpoints = port.endpoints.iter();
         endpoints.map(move |endpoint| (labels, endpoint))
@@ -52,7 +56,7 @@ fn listed_endpoints<'a>(ports: &[(String, &'a PortStatus)]) -> Vec<(String, &'a 
         |endpoint: &EndpointStatus| endpoint.connections_total > 0 || endpoint.connect_failures > 0;
     let used = all.clone().filter(|(_, endpoint)| is_used(endpoint));
     let unused = all.filter(|(_, endpoint)| !is_used(endpoint));
-    let listed = used.chain(unused).take(ENDPOINTS_MAX);
+    let listed = used.chain(unused).take(ENDPOINTS_WITH_SERIES_MAX);
     let labelled = listed.map(|(labels, endpoint)| {
         let destination = endpoint.destination();
         (format!("{labels},endpoint=\"{destination}\""), endpoint)
@@ -61,70 +65,72 @@ fn listed_endpoints<'a>(ports: &[(String, &'a PortStatus)]) -> Vec<(String, &'a 
 }
 
 fn write_tunnels(tunnels: &TunnelStatus, text: &mut MetricsText) {
-    text.help("TLS connections to and from other hosts, idle ones included.")
+    text.begin_family("TLS connections to and from other hosts, idle ones included.")
         .gauge("sidecar_tunnel_connections_open")
         .value(tunnels.connections_open);
-    text.help("Successful handshakes, in both directions.")
+    text.begin_family("Successful handshakes, in both directions.")
         .counter("sidecar_tunnel_handshakes_total")
         .value(tunnels.handshakes_total);
-    text.help("Incoming handshakes that failed, such as those without a valid key.")
+    text.begin_family("Incoming handshakes that failed, such as those without a valid key.")
         .counter("sidecar_tunnel_handshakes_rejected_total")
         .value(tunnels.rejected_total);
-    text.help("Incoming handshakes closed to make room.")
+    text.begin_family("Incoming handshakes closed to make room.")
         .counter("sidecar_tunnel_handshakes_refused_total")
         .value(tunnels.handshakes_refused);
-    text.help("Open streams from other hosts to instances of this one.")
+    text.begin_family("Open streams from other hosts to instances of this one.")
         .gauge("sidecar_tunnel_streams_open")
         .value(tunnels.streams_open);
-    text.help("Streams that other hosts requested.")
+    text.begin_family("Streams that other hosts requested.")
         .counter("sidecar_tunnel_streams_total")
         .value(tunnels.streams_total);
-    text.help("Streams refused because the instance is unknown or unreachable.")
+    text.begin_family("Streams refused because the instance is unknown or unreachable.")
         .counter("sidecar_tunnel_streams_refused_total")
         .value(tunnels.streams_refused);
-    text.help("Bytes from other hosts to instances of this one.")
+    text.begin_family("Bytes from other hosts to instances of this one.")
         .counter("sidecar_tunnel_to_instances_bytes_total")
         .value(tunnels.to_instances_bytes);
-    text.help("Bytes from instances of this host to other hosts.")
+    text.begin_family("Bytes from instances of this host to other hosts.")
         .counter("sidecar_tunnel_to_hosts_bytes_total")
         .value(tunnels.to_hosts_bytes);
 }
 
 fn write_ports(ports: &[(String, &PortStatus)], text: &mut MetricsText) {
-    text.help("Whether the proxy listens on the ServicePort.")
+    text.begin_family("Whether the proxy listens on the ServicePort.")
         .gauge("sidecar_proxy_listening")
-        .each(ports, |port| {
+        .add_each(ports, |port| {
             u8::from(port.listen == ListenState::Listening)
         });
-    text.help("Open connections.")
+    text.begin_family("Open connections.")
         .gauge("sidecar_proxy_connections_open")
-        .each(ports, |port| port.connections_open);
-    text.help("Connections accepted.")
+        .add_each(ports, |port| port.connections_open);
+    text.begin_family("Connections accepted.")
         .counter("sidecar_proxy_connections_total")
-        .each(ports, |port| port.connections_total);
-    text.help("Connections for which no endpoint was reachable.")
+        .add_each(ports, |port| port.connections_total);
+    text.begin_family("Connections for which no endpoint was reachable.")
         .counter("sidecar_proxy_connections_unserved_total")
-        .each(ports, |port| port.connections_unserved);
-    text.help("Connections, requests and datagrams that a private service refused.")
+        .add_each(ports, |port| port.connections_unserved);
+    text.begin_family("Connections, requests and datagrams that a private service refused.")
         .counter("sidecar_proxy_refused_total")
-        .each(ports, |port| port.refused_total);
-    text.help("Failed connection attempts to endpoints.")
+        .add_each(ports, |port| port.refused_total);
+    text.begin_family("Failed connection attempts to endpoints.")
         .counter("sidecar_proxy_connect_failures_total")
-        .each(ports, |port| port.connect_failures);
-    text.help("Bytes from clients to endpoints.")
+        .add_each(ports, |port| port.connect_failures);
+    text.begin_family("Bytes from clients to endpoints.")
         .counter("sidecar_proxy_to_endpoints_bytes_total")
-        .each(ports, |port| port.to_endpoints_bytes);
-    text.help("Bytes from endpoints to clients.")
+        .add_each(ports, |port| port.to_endpoints_bytes);
+    text.begin_family("Bytes from endpoints to clients.")
         .counter("sidecar_proxy_to_clients_bytes_total")
-        .each(ports, |port| port.to_clients_bytes);
-    text.help("Client requests, in http and ws mode.")
+        .add_each(ports, |port| port.to_clients_bytes);
+    text.begin_family("Client requests, in http and ws mode.")
         .counter("sidecar_proxy_requests_total")
-        .each(ports, |port| port.requests_total);
-    text.help("Retries of requests, at the same or another endpoint.")
+        .add_each(ports, |port| port.requests_total);
+    text.begin_family("Retries of requests, at the same or another endpoint.")
         .counter("sidecar_proxy_retries_total")
-        .each(ports, |port| port.retries_total);
+        .add_each(ports, |port| port.retries_total);
     let mut own_answers = text
-        .help("Responses that the proxy generated because no endpoint responded, by status.")
+        .begin_family(
+            "Responses that the proxy generated because no endpoint responded, by status.",
+        )
         .counter("sidecar_proxy_own_answers_total");
     for (labels, port) in ports {
         for (code, count) in &port.own_answers {
@@ -134,29 +140,29 @@ fn write_ports(ports: &[(String, &PortStatus)], text: &mut MetricsText) {
 }
 
 fn write_endpoints(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
-    text.help("Open connections; in http and ws mode, requests in flight.")
+    text.begin_family("Open connections; in http and ws mode, requests in flight.")
         .gauge("sidecar_proxy_endpoint_in_flight")
-        .each(endpoints, |endpoint| endpoint.connections_open);
-    text.help("Established connections to the endpoint.")
+        .add_each(endpoints, |endpoint| endpoint.connections_open);
+    text.begin_family("Established connections to the endpoint.")
         .counter("sidecar_proxy_endpoint_connections_total")
-        .each(endpoints, |endpoint| endpoint.connections_total);
-    text.help("Failed connection attempts to the endpoint.")
+        .add_each(endpoints, |endpoint| endpoint.connections_total);
+    text.begin_family("Failed connection attempts to the endpoint.")
         .counter("sidecar_proxy_endpoint_connect_failures_total")
-        .each(endpoints, |endpoint| endpoint.connect_failures);
+        .add_each(endpoints, |endpoint| endpoint.connect_failures);
     let help = "Whether the endpoint is used only as a last resort, because recent connections \
                 to it failed.";
-    text.help(help)
+    text.begin_family(help)
         .gauge("sidecar_proxy_endpoint_avoided")
-        .each(endpoints, |endpoint| u8::from(endpoint.avoided));
-    text.help("Times that the endpoint became a last resort.")
+        .add_each(endpoints, |endpoint| u8::from(endpoint.avoided));
+    text.begin_family("Times that the endpoint became a last resort.")
         .counter("sidecar_proxy_endpoint_ejections_total")
-        .each(endpoints, |endpoint| endpoint.ejections);
-    text.help("Bytes sent to the endpoint.")
+        .add_each(endpoints, |endpoint| endpoint.ejections);
+    text.begin_family("Bytes sent to the endpoint.")
         .counter("sidecar_proxy_endpoint_sent_bytes_total")
-        .each(endpoints, |endpoint| endpoint.sent_bytes);
-    text.help("Bytes received from the endpoint.")
+        .add_each(endpoints, |endpoint| endpoint.sent_bytes);
+    text.begin_family("Bytes received from the endpoint.")
         .counter("sidecar_proxy_endpoint_received_bytes_total")
-        .each(endpoints, |endpoint| endpoint.received_bytes);
+        .add_each(endpoints, |endpoint| endpoint.received_bytes);
 }
 
 /// Writes the request metrics of the endpoints in http and ws mode.
@@ -166,7 +172,7 @@ fn write_requests(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsTex
         requests.filter_map(|(labels, endpoint)| Some((labels, endpoint.requests.as_ref()?)));
     let requests: Vec<(&String, &RequestStatus)> = requests.collect();
     let mut responses = text
-        .help("Requests, by class of the response status; failed if there was no response.")
+        .begin_family("Requests, by class of the response status; failed if there was no response.")
         .counter("sidecar_proxy_endpoint_requests_total");
     for (labels, status) in &requests {
         let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"];
@@ -176,8 +182,8 @@ fn write_requests(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsTex
         }
     }
     let name = "sidecar_proxy_endpoint_response_seconds";
-    text.help("Time from sending a request until the response head.")
-        .samples(name, "histogram");
+    text.begin_family("Time from sending a request until the response head.")
+        .write_header(name, "histogram");
     for (labels, status) in &requests {
         let mut count = 0;
         for (at, in_bucket) in status.buckets.iter().enumerate() {
@@ -187,13 +193,13 @@ fn write_requests(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsTex
                 || "+Inf".to_owned(),
                 |micros| (*micros as f64 / 1e6).to_string(),
             );
-            text.line(format_args!(
+            text.write_line(format_args!(
                 "{name}_bucket{{{labels},le=\"{bound}\"}} {count}"
             ));
         }
         let sum = status.sum_micros as f64 / 1e6;
-        text.line(format_args!("{name}_sum{{{labels}}} {sum}"));
-        text.line(format_args!("{name}_count{{{labels}}} {count}"));
+        text.write_line(format_args!("{name}_sum{{{labels}}} {sum}"));
+        text.write_line(format_args!("{name}_count{{{labels}}} {count}"));
     }
 }
 
@@ -205,7 +211,7 @@ mod tests {
 
     #[test]
     fn used_endpoints_keep_their_series_among_too_many() {
-        let last = u16::try_from(ENDPOINTS_MAX).unwrap() + 2;
+        let last = u16::try_from(ENDPOINTS_WITH_SERIES_MAX).unwrap() + 2;
         let endpoint = |port| EndpointStatus {
             address: ([10, 0, 0, 1], port).into(),
             tunnel: None,
@@ -227,7 +233,7 @@ mod tests {
         let mut text = MetricsText::default();
         render(&plane, &mut text);
         let series = text.0.matches("sidecar_proxy_endpoint_in_flight{");
-        assert_eq!(series.count(), ENDPOINTS_MAX);
+        assert_eq!(series.count(), ENDPOINTS_WITH_SERIES_MAX);
         assert!(text.0.contains(&format!("10.0.0.1:{last}\"}} 1\n")));
         assert!(text.0.contains("sidecar_proxy_endpoints_omitted 2\n"));
     }

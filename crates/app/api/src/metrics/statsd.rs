@@ -23,10 +23,10 @@ use net::resolver::Resolver;
 use sys::process::process_stats;
 
 /// Interval between reports.
-const PERIOD: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The receiver's name is resolved again after this time, and after any send error other than a
 /// refused connection.
-const RESOLVE_EVERY: Duration = Duration::from_secs(60);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 /// UDP errors arrive with a later send. The receiver is considered reachable after this many
 /// reports without an error.
 const REPORTS_UNTIL_REACHABLE: u32 = 3;
@@ -35,7 +35,7 @@ const PACKET_BYTES_MAX: usize = 1400;
 
 /// All reported values: totals since the start, and current gauges.
 #[derive(Debug, Default)]
-pub(super) struct Reading {
+pub(super) struct MetricValues {
     pub(super) counters: Vec<(&'static str, u64)>,
     /// Number of values, and their sum in microseconds.
     pub(super) timers: Vec<(&'static str, (u64, u64))>,
@@ -49,7 +49,7 @@ pub async fn run(
     metrics: Arc<Metrics>,
     resolver: Resolver,
 ) {
-    let mut last = Reading::default();
+    let mut last = MetricValues::default();
     let mut sender = Sender {
         receiver,
         resolver,
@@ -57,12 +57,12 @@ pub async fn run(
         consecutive_successes: 0,
         reporter: Reporter::default(),
     };
-    let mut ticks = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
+    let mut ticks = tokio::time::interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let newest = metrics.reading();
-        let packets = pack_datagrams(&lines(&last, &newest, &hostname));
+        let newest = metrics.current_values();
+        let packets = pack_datagrams(&statsd_lines(&last, &newest, &hostname));
         last = newest;
         sender.send(&packets).await;
     }
@@ -106,7 +106,7 @@ impl Sender {
 
     async fn try_send(&mut self, packets: &[Vec<u8>]) -> io::Result<()> {
         let socket = match self.open.take() {
-            Some((socket, since)) if since.elapsed() < RESOLVE_EVERY => {
+            Some((socket, since)) if since.elapsed() < RESOLVE_INTERVAL => {
                 &self.open.insert((socket, since)).0
             }
             _ => {
@@ -126,10 +126,10 @@ impl Sender {
 }
 
 async fn connect(resolver: &Resolver, (host, port): &(String, u16)) -> io::Result<UdpSocket> {
-    let receivers = resolver.endpoints(host, *port).await;
+    let receivers = resolver.lookup_socket_addresses(host, *port).await;
     let mut failure = None;
     for receiver in receivers.map_err(io::Error::other)? {
-        match open(receiver).await {
+        match open_udp_socket(receiver).await {
             Ok(socket) => return Ok(socket),
             Err(error) => failure = Some(error),
         }
@@ -138,7 +138,7 @@ async fn connect(resolver: &Resolver, (host, port): &(String, u16)) -> io::Resul
 }
 
 /// Opens a UDP socket connected to `receiver`. Fails if there is no route to it.
-async fn open(receiver: SocketAddr) -> io::Result<UdpSocket> {
+async fn open_udp_socket(receiver: SocketAddr) -> io::Result<UdpSocket> {
     let any = match receiver.is_ipv4() {
         true => Ipv4Addr::UNSPECIFIED.into(),
         false => Ipv6Addr::UNSPECIFIED.into(),
@@ -152,7 +152,7 @@ async fn open(receiver: SocketAddr) -> io::Result<UdpSocket> {
 
 impl Metrics {
     /// Reads the current values.
-    pub(super) fn reading(&self) -> Reading {
+    pub(super) fn current_values(&self) -> MetricValues {
         let stats = self.gossip.stats();
         let node = &stats.node;
         let steps = &self.counters.timings;
@@ -170,11 +170,11 @@ impl Metrics {
             ("memberlist.health.score", stats.health_score.into()),
             ("runtime.num_goroutines", count(tasks)),
         ];
-        if let Some(memory) = process_stats::memory() {
+        if let Some(memory) = process_stats::memory_usage() {
             gauges.push(("runtime.alloc_bytes", memory.anonymous));
             gauges.push(("runtime.sys_bytes", memory.resident));
         }
-        Reading {
+        MetricValues {
             counters: vec![
                 ("memberlist.tcp.accept", stats.streams_in),
                 ("memberlist.tcp.connect", stats.streams_out),
@@ -209,7 +209,7 @@ impl Metrics {
 }
 
 /// Returns the statsd lines for the changes between two readings.
-fn lines(last: &Reading, newest: &Reading, hostname: &str) -> Vec<String> {
+fn statsd_lines(last: &MetricValues, newest: &MetricValues, hostname: &str) -> Vec<String> {
     let before = |name| last.counters.iter().find(|counter| counter.0 == name);
     let counters = newest.counters.iter().filter_map(|&(name, value)| {
         let added = value.saturating_sub(before(name).map_or(0, |counter| counter.1));
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn report_has_counter_increases_and_current_gauges() {
-        let last = Reading {
+        let last = MetricValues {
             counters: vec![("memberlist.tcp.accept", 3), ("memberlist.tcp.connect", 1)],
             timers: vec![
                 ("delegate.NotifyMsg", (10, 5_000)),
@@ -265,7 +265,7 @@ mod tests {
             ],
             gauges: vec![("memberlist.health.score", 7)],
         };
-        let newest = Reading {
+        let newest = MetricValues {
             counters: vec![("memberlist.tcp.accept", 5), ("memberlist.tcp.connect", 1)],
             timers: vec![
                 ("delegate.NotifyMsg", (14, 6_000)),
@@ -273,7 +273,7 @@ mod tests {
             ],
             gauges: vec![("memberlist.health.score", 0)],
         };
-        let report = lines(&last, &newest, "node a:1").concat();
+        let report = statsd_lines(&last, &newest, "node a:1").concat();
         let expected = "sidecar.memberlist.tcp.accept:2.000000|c\n\
             sidecar.delegate.NotifyMsg:0.250000|ms|@0.250000\n\
             sidecar.memberlist.gossip:1.250000|ms\n\

@@ -23,7 +23,8 @@ pub(super) struct ExecutableImage {
     pub(super) end: u64,
     /// Offset of the code range in the file.
     pub(super) offset: u64,
-    /// Start address, end address and name of each function, sorted; empty until `read_names`.
+    /// Start address, end address and name of each function, sorted; empty until
+    /// `read_function_names`.
     pub(super) functions: Vec<(u64, u64, String)>,
 }
 
@@ -52,7 +53,7 @@ impl ExecutableImage {
     ///
     /// # Errors
     /// If the file cannot be read.
-    pub(super) fn read_names(&mut self, file: &File) -> io::Result<()> {
+    pub(super) fn read_function_names(&mut self, file: &File) -> io::Result<()> {
         let mut bytes = Vec::new();
         file.take(EXECUTABLE_BYTES_MAX).read_to_end(&mut bytes)?;
         let Ok(file) = object::File::parse(&*bytes) else {
@@ -89,7 +90,7 @@ impl ExecutableImage {
     }
 
     /// Returns the demangled name of the function at an address.
-    pub(super) fn function(&self, address: u64) -> Option<String> {
+    pub(super) fn function_name_at(&self, address: u64) -> Option<String> {
         let after = self
             .functions
             .partition_point(|function| function.0 <= address);
@@ -98,7 +99,7 @@ impl ExecutableImage {
     }
 
     /// Returns `true` if function names are available.
-    pub(super) fn has_names(&self) -> bool {
+    pub(super) fn has_function_names(&self) -> bool {
         !self.functions.is_empty()
     }
 }
@@ -136,7 +137,7 @@ mod tests {
             functions: vec![(10, 20, "a".into()), (30, 40, "b".into())],
             ..ExecutableImage::default()
         };
-        let names = [9, 10, 19, 20, 39, 40].map(|address| image.function(address));
+        let names = [9, 10, 19, 20, 39, 40].map(|address| image.function_name_at(address));
         let names = names.each_ref().map(Option::as_deref);
         assert_eq!(names, [None, Some("a"), Some("a"), None, Some("b"), None]);
     }

@@ -21,10 +21,10 @@ use self::{profile::Profile, samples::Sampler};
 
 /// Samples per thread and second of CPU time. It is 99 and not 100, so that sampling does not run
 /// in lockstep with periodic work, which would then be sampled always or never.
-const FREQUENCY_HZ: u64 = 99;
+const SAMPLING_FREQUENCY_HZ: u64 = 99;
 /// Interval at which samples are fetched and new threads are found. The kernel's buffer holds some
 /// 60 samples per thread.
-const FETCH_EVERY: Duration = Duration::from_millis(100);
+const SAMPLE_FETCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reason why there is no profile. A failed attempt has no side effects.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,7 @@ pub enum ProfileError {
 /// # Errors
 /// If the kernel takes no samples of the first process. Others may be missing from the profile, as
 /// they may end meanwhile.
-pub fn record(processes: &[u32], duration: Duration) -> Result<Vec<u8>, ProfileError> {
+pub fn record_profile(processes: &[u32], duration: Duration) -> Result<Vec<u8>, ProfileError> {
     let (began, started) = (SystemTime::now(), Instant::now());
     let mut samplers = Vec::new();
     for (number, process) in processes.iter().enumerate() {
@@ -59,15 +59,15 @@ pub fn record(processes: &[u32], duration: Duration) -> Result<Vec<u8>, ProfileE
         }
     }
     while let Some(left) = duration.checked_sub(started.elapsed()) {
-        std::thread::sleep(left.min(FETCH_EVERY));
+        std::thread::sleep(left.min(SAMPLE_FETCH_INTERVAL));
         for sampler in &mut samplers {
-            sampler.fetch();
+            sampler.collect_samples();
         }
     }
-    let mut profile = Profile::new(began, started.elapsed(), FREQUENCY_HZ);
+    let mut profile = Profile::new(began, started.elapsed(), SAMPLING_FREQUENCY_HZ);
     for sampler in samplers {
         let (image, stacks) = sampler.finish();
-        profile.add(&image, &stacks);
+        profile.add_stacks(&image, &stacks);
     }
     Ok(profile.encode())
 }

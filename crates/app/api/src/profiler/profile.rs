@@ -126,7 +126,7 @@ impl Profile {
     }
 
     /// Adds the stacks of a process.
-    pub(super) fn add(&mut self, image: &ExecutableImage, stacks: &HashMap<Stack, u64>) {
+    pub(super) fn add_stacks(&mut self, image: &ExecutableImage, stacks: &HashMap<Stack, u64>) {
         let mapping = self.file.mappings.len() as u64 + 1;
         let (file, build_id) = (self.intern(&image.path), self.intern(&image.build_id));
         self.file.mappings.push(Mapping {
@@ -136,7 +136,7 @@ impl Profile {
             offset: image.offset,
             file,
             build_id,
-            has_functions: image.has_names(),
+            has_functions: image.has_function_names(),
         });
         let mut ids = HashMap::new();
         for (stack, count) in stacks {
@@ -147,7 +147,7 @@ impl Profile {
             });
             let locations = addresses.map(|address| {
                 let id = ids.entry(address);
-                *id.or_insert_with(|| self.location(image, mapping, address))
+                *id.or_insert_with(|| self.intern_location(image, mapping, address))
             });
             let locations = locations.collect();
             let count = i64::try_from(*count).unwrap_or(i64::MAX);
@@ -158,8 +158,10 @@ impl Profile {
         }
     }
 
-    fn location(&mut self, image: &ExecutableImage, mapping: u64, address: u64) -> u64 {
-        let function = image.function(address).map(|name| self.function(&name));
+    fn intern_location(&mut self, image: &ExecutableImage, mapping: u64, address: u64) -> u64 {
+        let function = image
+            .function_name_at(address)
+            .map(|name| self.intern_function(&name));
         let id = self.file.locations.len() as u64 + 1;
         let is_code = (image.start..image.end).contains(&address);
         self.file.locations.push(Location {
@@ -172,7 +174,7 @@ impl Profile {
         id
     }
 
-    fn function(&mut self, name: &str) -> u64 {
+    fn intern_function(&mut self, name: &str) -> u64 {
         let name = self.intern(name);
         *self.functions.entry(name).or_insert_with(|| {
             let id = self.file.functions.len() as u64 + 1;
@@ -215,7 +217,7 @@ mod tests {
             end: 100,
             ..ExecutableImage::default()
         };
-        profile.add(&image, &stacks);
+        profile.add_stacks(&image, &stacks);
         let (file, texts) = (&profile.file, &profile.file.texts);
         assert_eq!(texts[0], "");
         assert_eq!(file.mappings[0].build_id, 0, "the same empty string");

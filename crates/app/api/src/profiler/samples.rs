@@ -4,10 +4,10 @@ use std::{collections::HashMap, fs, io};
 
 use perf_event::{Builder, SampleFlag, data::Record, events::Software};
 
-use super::{FREQUENCY_HZ, ProfileError, image::ExecutableImage};
+use super::{ProfileError, SAMPLING_FREQUENCY_HZ, image::ExecutableImage};
 
 /// Size of the kernel's sample buffer per thread, in bytes.
-const BUFFER_BYTES: usize = 32 << 10;
+const SAMPLE_BUFFER_BYTES: usize = 32 << 10;
 /// Maximum number of threads to profile per process.
 const THREADS_MAX: usize = 1024;
 /// Maximum number of distinct stacks; further ones are counted as [`Stack::default`].
@@ -57,20 +57,20 @@ impl Sampler {
         let counter = Builder::new(Software::CPU_CLOCK)
             .observe_pid(thread)
             .any_cpu()
-            .sample_frequency(FREQUENCY_HZ)
+            .sample_frequency(SAMPLING_FREQUENCY_HZ)
             .sample(SampleFlag::CALLCHAIN)
             .exclude_kernel(true)
             .exclude_callchain_kernel(true)
             .exclude_hv(true)
             .build()?;
-        let mut sampler = counter.sampled(BUFFER_BYTES)?;
+        let mut sampler = counter.sampled(SAMPLE_BUFFER_BYTES)?;
         sampler.enable()?;
         self.threads.insert(thread, sampler);
         Ok(())
     }
 
     /// Reads the samples in the kernel's buffers, and finds new threads.
-    pub(super) fn fetch(&mut self) {
+    pub(super) fn collect_samples(&mut self) {
         for sampler in self.threads.values_mut() {
             while let Some(record) = sampler.next_record() {
                 let Ok(Record::Sample(sample)) = record.parse_record() else {
@@ -97,7 +97,7 @@ impl Sampler {
     /// Returns the executable, and the number of samples of each stack.
     pub(super) fn finish(self) -> (ExecutableImage, HashMap<Stack, u64>) {
         let mut image = self.image;
-        if let Err(error) = image.read_names(&self.program) {
+        if let Err(error) = image.read_function_names(&self.program) {
             tracing::debug!(%error, program = image.path, "cannot read the symbols for the profile");
         }
         (image, self.stacks)

@@ -6,13 +6,13 @@ use sys::text::format_list_up_to;
 use super::{Cause, CauseCode, ServiceSummary};
 
 /// Maximum number of hosts that a cause names.
-const HOSTS_MAX: usize = 3;
+const HOSTS_NAMED_MAX: usize = 3;
 
 impl Cause {
     /// The cause shown for a service that is down because it has callers but no instance left.
-    pub const STOPPED: &str = "it was stopped or removed, and still has callers";
+    pub const STOPPED_TEXT: &str = "it was stopped or removed, and still has callers";
     /// The cause shown for a service that is known only from its traffic. It may never have run.
-    pub const UNLISTED: &str = "it has callers, but no instance";
+    pub const NO_INSTANCE_TEXT: &str = "it has callers, but no instance";
 }
 
 impl ServiceSummary {
@@ -34,12 +34,15 @@ impl ServiceSummary {
             ([host], _) => add(CauseCode::DeadHost, format!("host {host} is dead")),
             _ => add(
                 CauseCode::DeadHost,
-                format!("hosts {} are dead", format_list_up_to(dead, HOSTS_MAX)),
+                format!(
+                    "hosts {} are dead",
+                    format_list_up_to(dead, HOSTS_NAMED_MAX)
+                ),
             ),
         }
         let copies: Vec<_> = self.second_copies.difference(&self.dead_hosts).collect();
         if !copies.is_empty() {
-            let hosts = format_list_up_to(copies, HOSTS_MAX);
+            let hosts = format_list_up_to(copies, HOSTS_NAMED_MAX);
             add(
                 CauseCode::SecondCopy,
                 format!("a second copy on {hosts} gets no callers"),
@@ -58,7 +61,7 @@ impl ServiceSummary {
         if causes.is_empty() && self.is_down() {
             causes.push(Cause {
                 code: CauseCode::Stopped,
-                text: Cause::STOPPED.to_owned(),
+                text: Cause::STOPPED_TEXT.to_owned(),
             });
         }
         causes

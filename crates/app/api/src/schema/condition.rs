@@ -46,7 +46,7 @@ impl<'a> ConditionContext<'a> {
         let mut ports = record.port_list().iter();
         // Ignore ports that refuse connections: a background worker inherits the exposed ports of
         // its image without listening on them.
-        ports.any(|port| port.is_named() && !record.traits.is_refusing_port(port.port))
+        ports.any(|port| port.is_routed_by_name() && !record.traits.is_refusing_port(port.port))
             && (record.name.rsplit_once('/')).is_some_and(|name| self.called.contains(&name))
     }
 }
@@ -54,7 +54,7 @@ impl<'a> ConditionContext<'a> {
 impl Condition {
     /// Evaluates a service's condition from its listed instances. `has_failing_calls` comes from
     /// the cluster's traffic statistics.
-    pub(crate) fn of(
+    pub(crate) fn from_instances(
         instances: &[&Arc<Service>],
         expected: &ConditionContext<'_>,
         has_failing_calls: bool,
@@ -65,14 +65,14 @@ impl Condition {
             record.name != record.image || ports.any(|port| port.service_port > 0)
         };
         let usable = instances.iter().copied();
-        let usable = usable.filter(|record| !expected.homes.excludes(record));
+        let usable = usable.filter(|record| !expected.homes.excludes_from_routing(record));
         let counts = Counts::from_instances(expected.snapshot, usable);
         let is_called =
             has_failing_calls || instances.iter().any(|record| expected.has_callers(record));
-        Self::decide(counts, instances.iter().any(is_labelled), is_called)
+        Self::from_counts(counts, instances.iter().any(is_labelled), is_called)
     }
 
-    fn decide(counts: Counts, is_labelled: bool, is_called: bool) -> Self {
+    fn from_counts(counts: Counts, is_labelled: bool, is_called: bool) -> Self {
         let should_run = is_labelled || counts.unhealthy > 0;
         match counts.state() {
             ServiceState::Up if should_run && counts.unhealthy + counts.down > 0 => Self::Degraded,
@@ -90,7 +90,7 @@ impl ServiceSummary {
     pub fn condition(&self) -> Condition {
         let has_ports = !(self.service_ports.is_empty() && self.named_ports.is_empty());
         self.condition
-            .unwrap_or_else(|| Condition::decide(self.instances, has_ports, false))
+            .unwrap_or_else(|| Condition::from_counts(self.instances, has_ports, false))
     }
 
     /// Returns whether the service is shown as down.

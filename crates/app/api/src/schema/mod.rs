@@ -36,7 +36,7 @@ pub use self::{
     admissions::*, agent::*, events::*, explanation::*, hosts::*, problems::*, routing::*,
     services::*,
 };
-pub(crate) use self::{condition::ConditionContext, summary::by_name};
+pub(crate) use self::{condition::ConditionContext, summary::instances_by_service};
 
 /// Encodes a response as indented JSON, for endpoints that people also read.
 pub(crate) fn encode_indented(document: &impl serde::Serialize) -> String {

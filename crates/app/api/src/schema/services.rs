@@ -60,8 +60,8 @@ pub struct Cause {
 }
 
 impl Counts {
-    /// Headings of [`Counts::cells`].
-    pub const HEADINGS: [&str; 5] = ["ALIVE", "UNHEALTHY", "UNKNOWN", "DRAINING", "GONE"];
+    /// Headings of [`Counts::table_cells`].
+    pub const TABLE_HEADINGS: [&str; 5] = ["ALIVE", "UNHEALTHY", "UNKNOWN", "DRAINING", "GONE"];
 
     /// Counts instances of a snapshot.
     pub(crate) fn from_instances<'a>(
@@ -99,13 +99,13 @@ impl Counts {
     }
 
     /// Whether there were instances, and all of them are removed.
-    pub fn are_removed(self) -> bool {
+    pub fn are_all_removed(self) -> bool {
         self.tombstone > 0 && self.state() == ServiceState::Removed
     }
 
     /// Returns the counts as table cells. Scripts read them by position, so `down` has no column of
     /// its own.
-    pub fn cells(self) -> [String; 5] {
+    pub fn table_cells(self) -> [String; 5] {
         [
             self.alive,
             self.unhealthy,

@@ -8,7 +8,7 @@ use std::{
 use catalog::{Protocol, Service, Snapshot};
 use routes::Routes;
 
-use super::{Condition, ConditionContext, Counts, ServiceSummary, mode_of};
+use super::{Condition, ConditionContext, Counts, ServiceSummary, proxy_mode_of};
 
 impl ServiceSummary {
     /// Summarises a service. `instances` are all its listed instances.
@@ -26,7 +26,7 @@ impl ServiceSummary {
             .chain(down())
             .flat_map(|record| record.port_list());
         let counts = Counts::from_instances(snapshot, instances.iter().copied());
-        let named_ports = ports.clone().filter(|port| port.is_named());
+        let named_ports = ports.clone().filter(|port| port.is_routed_by_name());
         let service_ports = ports.map(|port| port.service_port);
         let numbered = service_ports
             .clone()
@@ -56,7 +56,7 @@ impl ServiceSummary {
             )
         });
         let copies = existing().chain(down());
-        let second_copies = copies.filter(|record| homes.excludes(record));
+        let second_copies = copies.filter(|record| homes.excludes_from_routing(record));
         let empty_home = homes
             .host_of(name)
             .filter(|home| existing().all(|record| record.hostname != *home));
@@ -64,7 +64,7 @@ impl ServiceSummary {
         let mut summary = Self {
             name: name.to_owned(),
             state: counts.state(),
-            condition: Some(Condition::of(instances, expected, false)),
+            condition: Some(Condition::from_instances(instances, expected, false)),
             causes: Vec::new(),
             instances: counts,
             hosts: hosts.len(),
@@ -79,7 +79,7 @@ impl ServiceSummary {
             mode: match route {
                 Some(route) => route.mode.into(),
                 None => strongest
-                    .map(|service| mode_of(service))
+                    .map(|service| proxy_mode_of(service))
                     .unwrap_or_default(),
             },
             project: instances
@@ -93,7 +93,7 @@ impl ServiceSummary {
 }
 
 /// Returns the listed instances of each service.
-pub(crate) fn by_name(snapshot: &Snapshot) -> BTreeMap<&str, Vec<&Arc<Service>>> {
+pub(crate) fn instances_by_service(snapshot: &Snapshot) -> BTreeMap<&str, Vec<&Arc<Service>>> {
     let mut by_name: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
     for service in snapshot.services_including_departed() {
         by_name.entry(&service.name).or_default().push(service);

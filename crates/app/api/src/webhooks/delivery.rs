@@ -39,7 +39,7 @@ const RETRY_DELAYS: [Duration; 6] = [
     Duration::from_millis(400),
 ];
 /// Backoff for the attempts after `RETRY_DELAYS` is used up.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The delivery state of one webhook listener.
 pub(super) struct Delivery {
@@ -108,7 +108,7 @@ impl Delivery {
     }
 
     async fn deliver(&mut self, mut change: Change) {
-        let (mut failures, mut backoff) = (0, BACKOFF);
+        let (mut failures, mut backoff) = (0, RETRY_BACKOFF);
         let mut reporter = Reporter::default();
         while let Err(trouble) = self.post(&change).await {
             failures += 1;

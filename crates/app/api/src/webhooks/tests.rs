@@ -11,7 +11,7 @@ use std::{
 
 use axum::http::{StatusCode, request::Parts};
 use bytes::Bytes;
-use catalog::{Author, CatalogState, ExpiryPolicy, Now, Status, Timestamp};
+use catalog::{CatalogState, ExpiryPolicy, Now, RecordAuthor, Status, Timestamp};
 use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 
 use super::*;
@@ -145,7 +145,10 @@ impl Fixture {
         self.now.wall = self.now.wall.plus(Duration::from_secs(1));
         let mut service = instance("web-01", id, Status::Alive, 1);
         service.updated = self.now.wall;
-        let applied = self.state.apply(service, Author::Own, self.now).unwrap();
+        let applied = self
+            .state
+            .apply(service, RecordAuthor::Own, self.now)
+            .unwrap();
         let catalog::MergeOutcome::New(Some(change)) = applied else {
             panic!("{applied:?}")
         };

@@ -21,9 +21,9 @@ use sys::{
 };
 
 /// Default port of the API.
-const PORT: u16 = 7777;
+const DEFAULT_API_PORT: u16 = 7777;
 /// Variable with the path of a token file.
-const TOKEN_FILE: &str = "SIDECAR_API_TOKEN_FILE";
+const TOKEN_FILE_VARIABLE: &str = "SIDECAR_API_TOKEN_FILE";
 /// Maximum length of a token, in bytes.
 const TOKEN_BYTES_MAX: usize = 4096;
 
@@ -154,10 +154,9 @@ impl Connection {
             // The local agent requires no token from local clients, and this user may be unable to
             // read its token file.
             (None, None, _) => None,
-            (None, _, Some(token)) => Some(usable_token("SIDECAR_API_TOKEN", token)),
-            (None, _, None) => {
-                variable(TOKEN_FILE).map(|path| read_token(TOKEN_FILE, path.as_ref()))
-            }
+            (None, _, Some(token)) => Some(parse_token("SIDECAR_API_TOKEN", token)),
+            (None, _, None) => variable(TOKEN_FILE_VARIABLE)
+                .map(|path| read_token(TOKEN_FILE_VARIABLE, path.as_ref())),
         };
         Ok(AgentEndpoint {
             scheme: if is_tls { "https" } else { "http" },
@@ -177,15 +176,15 @@ impl Connection {
 /// Reads the first token of a file, which may hold more tokens, and comments.
 fn read_token(name: &str, path: &Path) -> Result<HeaderValue, Error> {
     let name = format!("{name}: {}", path.display());
-    let text = user_file::read(path, secret_file::FILE_BYTES_MAX);
+    let text = user_file::read(path, secret_file::SECRET_FILE_BYTES_MAX);
     let text = text.map_err(|error| Error::usage(format!("{name}: {error}")))?;
     let mut lines = text.lines().map(str::trim);
     let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
-    usable_token(&name, first.unwrap_or_default())
+    parse_token(&name, first.unwrap_or_default())
 }
 
 /// Trims and validates a token. Errors do not repeat any part of it.
-fn usable_token(name: &str, text: &str) -> Result<HeaderValue, Error> {
+fn parse_token(name: &str, text: &str) -> Result<HeaderValue, Error> {
     let token = invisible::trim(text);
     let expected = match HeaderValue::from_str(&format!("Bearer {token}")) {
         _ if token.is_empty() => "it is empty",
@@ -227,7 +226,7 @@ fn parse_address(name: &str, text: &str) -> Result<(bool, Address), Error> {
         Err(_) if rest.parse::<IpAddr>().is_ok() || !rest.contains(':') && !rest.is_empty() => {
             Address {
                 host: rest.to_owned(),
-                port: PORT,
+                port: DEFAULT_API_PORT,
             }
         }
         Err(reason) => return Err(fail(&reason)),
@@ -244,7 +243,7 @@ fn local_agent_address(
     agents: &[SocketAddr],
 ) -> Result<(SocketAddr, Vec<SocketAddr>), Error> {
     let mut agents: Vec<SocketAddr> = agents.iter().copied().map(connect_address).collect();
-    let default = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), PORT);
+    let default = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), DEFAULT_API_PORT);
     let own = match (http_bind, agents.as_slice()) {
         (Some(text), _) => connect_address(text.parse().map_err(|_| {
             let why = "expected IP:PORT; or set the address of the agent with --addr";

@@ -30,7 +30,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the response body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of bytes to read from an error response.
-const ERROR_BYTES_MAX: usize = 64 * 1024;
+const ERROR_BODY_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a file with certificates, in bytes.
 const CERTIFICATES_BYTES_MAX: u64 = 4 << 20;
 
@@ -59,12 +59,12 @@ pub(crate) struct JsonResponse<T> {
 
 impl<T: DeserializeOwned> JsonResponse<T> {
     /// Deserialises the response.
-    pub(crate) fn read(&self) -> Result<T, Error> {
-        self.read_as()
+    pub(crate) fn deserialize(&self) -> Result<T, Error> {
+        self.deserialize_as()
     }
 
     /// Deserialises the response as another type, such as one that keeps all keys.
-    pub(crate) fn read_as<U: DeserializeOwned>(&self) -> Result<U, Error> {
+    pub(crate) fn deserialize_as<U: DeserializeOwned>(&self) -> Result<U, Error> {
         sys::json::decode(&self.text).map_err(|error| {
             let problem = Problem::failed(
                 "agent",
@@ -82,7 +82,7 @@ impl<T: DeserializeOwned> JsonResponse<T> {
 impl AgentClient {
     /// Returns the client for the agent that the flags or the environment of this process select.
     pub(crate) fn from_connection(connection: &Connection) -> Result<Self, Error> {
-        Self::new(connection.endpoint(&environment(), &api_beacon::published())?)
+        Self::new(connection.endpoint(&environment(), &api_beacon::published_addresses())?)
     }
 
     pub(crate) fn new(place: AgentEndpoint) -> Result<Self, Error> {
@@ -93,7 +93,7 @@ impl AgentClient {
                 .and_then(|all| Dialer::with_root_certificates(resolver, all))
                 .map_err(|reason| format!("--ca {}: {reason}", path.display())),
             TlsTrust::Certificate(path) => read_certificates(path)
-                .and_then(|mut all| Dialer::pinned(resolver, all.swap_remove(0)))
+                .and_then(|mut all| Dialer::with_pinned_certificate(resolver, all.swap_remove(0)))
                 .map_err(|reason| format!("SIDECAR_API_TLS_CERT={}: {reason}", path.display())),
         };
         let dialer = dialer.map_err(Error::usage)?;
@@ -104,7 +104,10 @@ impl AgentClient {
     }
 
     /// Subscribes to the changes after the one with this ID, or to new ones.
-    pub(crate) async fn changes(&self, after: Option<&str>) -> Result<Subscription, Error> {
+    pub(crate) async fn subscribe_to_changes(
+        &self,
+        after: Option<&str>,
+    ) -> Result<Subscription, Error> {
         let path = "/api/v2/events?topics=changes";
         let after = after.and_then(|id| HeaderValue::from_str(id).ok());
         let response = self
@@ -119,7 +122,10 @@ impl AgentClient {
 
     /// Sends a GET request.
     pub(super) async fn get<T>(&self, path: &str) -> Result<JsonResponse<T>, Error> {
-        Ok(self.json_response(path, self.text(path, Method::Get, Duration::ZERO).await?))
+        Ok(self.json_response(
+            path,
+            self.request_text(path, Method::Get, Duration::ZERO).await?,
+        ))
     }
 
     /// Sends a GET request. `patience` is added to the default response timeout.
@@ -128,11 +134,11 @@ impl AgentClient {
         path: &str,
         patience: Duration,
     ) -> Result<JsonResponse<T>, Error> {
-        Ok(self.json_response(path, self.text(path, Method::Get, patience).await?))
+        Ok(self.json_response(path, self.request_text(path, Method::Get, patience).await?))
     }
 
     /// Sends a POST request without a body. `patience` is added to the default response timeout.
-    pub(super) async fn command<T>(
+    pub(super) async fn post_without_body<T>(
         &self,
         path: &str,
         patience: Duration,
@@ -140,14 +146,18 @@ impl AgentClient {
         self.post(path, None, patience).await
     }
 
-    /// Like [`AgentClient::command`], with a JSON body.
+    /// Like [`AgentClient::post_without_body`], with a JSON body.
     pub(super) async fn post<T>(
         &self,
         path: &str,
         json: Option<String>,
         patience: Duration,
     ) -> Result<JsonResponse<T>, Error> {
-        Ok(self.json_response(path, self.text(path, Method::Post(json), patience).await?))
+        Ok(self.json_response(
+            path,
+            self.request_text(path, Method::Post(json), patience)
+                .await?,
+        ))
     }
 
     fn json_response<T>(&self, path: &str, text: String) -> JsonResponse<T> {
@@ -159,9 +169,14 @@ impl AgentClient {
     }
 
     /// Returns the body of a successful response.
-    async fn text(&self, path: &str, method: Method, patience: Duration) -> Result<String, Error> {
+    async fn request_text(
+        &self,
+        path: &str,
+        method: Method,
+        patience: Duration,
+    ) -> Result<String, Error> {
         let response = self.request(path, method, None, patience).await?;
-        self.body(response, BODY_BYTES_MAX, BODY_TIMEOUT).await
+        self.read_body(response, BODY_BYTES_MAX, BODY_TIMEOUT).await
     }
 
     /// Sends a request. Returns the head of a successful response, or an error with the agent's
@@ -195,7 +210,7 @@ impl AgentClient {
             return Ok(response);
         }
         let refusal = self
-            .body(response, ERROR_BYTES_MAX, RESPONSE_TIMEOUT)
+            .read_body(response, ERROR_BODY_BYTES_MAX, RESPONSE_TIMEOUT)
             .await?;
         let mut problem = match (status, error_message(&refusal)) {
             // The target does not exist, or does not permit the command now.
@@ -230,7 +245,7 @@ impl AgentClient {
         Err(problem.into())
     }
 
-    async fn body(
+    async fn read_body(
         &self,
         head: StreamingResponse,
         limit: usize,
@@ -318,20 +333,24 @@ fn error_message(document: &str) -> Option<String> {
 fn read_certificates(path: &std::path::Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = user_file::read_pem(path, CERTIFICATES_BYTES_MAX);
     let text = text.map_err(|error| error.to_string())?;
-    pem::certificates(text.as_bytes()).map_err(|error| error.to_string())
+    pem::parse_certificates(text.as_bytes()).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api_client::scripted::{self, Script};
+    use crate::api_client::scripted::{self, ResponseScript};
 
     #[tokio::test]
     async fn queries_and_commands_send_the_token() {
-        let (mut agent, mut heads_rx) = scripted::agent(Script::json("{}")).await;
+        let (mut agent, mut heads_rx) =
+            scripted::start_mock_agent(ResponseScript::json("{}")).await;
         agent.endpoint.token = Some(HeaderValue::from_static("Bearer s3cret"));
         agent.get::<()>("/api/v2/hosts").await.unwrap();
-        agent.command::<()>("/drain", Duration::ZERO).await.unwrap();
+        agent
+            .post_without_body::<()>("/drain", Duration::ZERO)
+            .await
+            .unwrap();
         for line in ["GET /api/v2/hosts HTTP/1.1\r\n", "POST /drain HTTP/1.1\r\n"] {
             let head = heads_rx.recv().await.unwrap();
             assert!(head.starts_with(line), "{head}");
@@ -341,17 +360,19 @@ mod tests {
 
     #[tokio::test]
     async fn rejections_have_their_exit_code_and_an_escaped_message() {
-        let refusal =
-            |status| Script::status(status, r#"{"message":"no \u001b[31m","status":"error"}"#);
+        let refusal = |status| {
+            ResponseScript::status(status, r#"{"message":"no \u001b[31m","status":"error"}"#)
+        };
         for (status, exit) in [(401, 4), (403, 4), (421, 4), (500, 1), (404, 1)] {
-            let (agent, _heads_rx) = scripted::agent(refusal(status)).await;
+            let (agent, _heads_rx) = scripted::start_mock_agent(refusal(status)).await;
             let failure = agent.get::<()>("/x").await.unwrap_err();
             assert_eq!(failure.exit as u8, exit, "{failure}");
             let text = failure.to_string();
             assert!(text.contains(r"no \u{1b}[31m"), "{text}");
             assert!(text.contains(&agent.endpoint.to_string()), "{text}");
         }
-        let (agent, _heads_rx) = scripted::agent(Script::status(404, "404 page not found\n")).await;
+        let (agent, _heads_rx) =
+            scripted::start_mock_agent(ResponseScript::status(404, "404 page not found\n")).await;
         let failure = agent.get::<()>("/x").await.unwrap_err();
         assert!(failure.to_string().contains("no such path"), "{failure}");
     }
@@ -359,7 +380,7 @@ mod tests {
     #[tokio::test]
     async fn connection_errors_have_cause_and_remedy() {
         let (mut agent, _heads_rx) =
-            scripted::agent(Script::raw("220 mail.example ESMTP\r\n")).await;
+            scripted::start_mock_agent(ResponseScript::raw("220 mail.example ESMTP\r\n")).await;
         let failure = agent.get::<()>("/x").await.unwrap_err();
         assert_eq!(failure.exit, Exit::Unreachable);
         assert!(
@@ -381,9 +402,13 @@ mod tests {
     #[tokio::test]
     async fn redirects_are_not_followed_with_a_token() {
         let redirect = "HTTP/1.1 307 X\r\nlocation: /elsewhere\r\ncontent-length: 0\r\n\r\n";
-        let (mut agent, mut heads_rx) = scripted::agent(Script::raw(redirect)).await;
+        let (mut agent, mut heads_rx) =
+            scripted::start_mock_agent(ResponseScript::raw(redirect)).await;
         agent.endpoint.token = Some(HeaderValue::from_static("Bearer s3cret"));
-        let failure = agent.command::<()>("/x", Duration::ZERO).await.unwrap_err();
+        let failure = agent
+            .post_without_body::<()>("/x", Duration::ZERO)
+            .await
+            .unwrap_err();
         assert!(failure.to_string().contains("it redirects to"), "{failure}");
         heads_rx.recv().await.unwrap();
         assert!(heads_rx.try_recv().is_err(), "a second request");

@@ -1,6 +1,6 @@
 //! The API operations that change an agent or its cluster. Operations on gossip keys need a
-//! [`Proof`]: a single-use file in the agent's state directory, which authorises the request and
-//! holds its details.
+//! [`CommandProof`]: a single-use file in the agent's state directory, which authorises the request
+//! and holds its details.
 
 use std::{fmt, time::Duration};
 
@@ -9,22 +9,22 @@ use api::schema::{
     Joined, encode,
 };
 use catalog::HomeReason;
-use keys::store::command_proof::Proof;
+use keys::store::command_proof::CommandProof;
 use net::percent_encoded;
 use problem::Error;
 use sys::text::values::format_duration;
 
 use super::{
     agent::{AgentClient, JsonResponse, with_query},
-    queries::HOMES_EXTRA_TIME,
+    queries::HOMES_EXTRA_TIMEOUT,
 };
 
 /// Extra time for the agent to save the drain of its host, and to inspect its processes.
-const HOST_DRAIN_EXTRA_TIME: Duration = Duration::from_secs(10);
+const HOST_DRAIN_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
 /// Extra time for the agent to tell all others to forget a host.
-const FORGET_EXTRA_TIME: Duration = Duration::from_secs(30);
+const FORGET_HOST_EXTRA_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for a change of the keys to reach all hosts.
-const KEYS_EXTRA_TIME: Duration = Duration::from_secs(60);
+const KEY_CHANGE_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether instances are taken out of traffic or returned to it. Displays as the command's name.
 #[derive(Debug, Clone, Copy)]
@@ -45,7 +45,7 @@ impl fmt::Display for DrainAction {
 /// The timeouts of a drain or undrain. By default the drain does not expire, and the agent responds
 /// at once.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct DrainTimes {
+pub(crate) struct DrainTimeouts {
     /// Time after which the drain ends.
     pub(crate) timeout: Option<Duration>,
     /// Longest wait for the confirmations of all hosts.
@@ -60,7 +60,7 @@ impl AgentClient {
         &self,
         id: &str,
         action: DrainAction,
-        times: DrainTimes,
+        times: DrainTimeouts,
     ) -> Result<JsonResponse<Commanded>, Error> {
         let path = format!("/api/v2/instances/{}/{action}", percent_encoded(id));
         let [timeout, wait, idle] =
@@ -71,7 +71,8 @@ impl AgentClient {
             ("idle", idle.as_deref()),
         ];
         let patience = times.wait.unwrap_or_default() + times.idle.unwrap_or_default();
-        self.command(&with_query(&path, &query), patience).await
+        self.post_without_body(&with_query(&path, &query), patience)
+            .await
     }
 
     /// Drains or undrains the agent's whole host.
@@ -82,7 +83,7 @@ impl AgentClient {
         wait: Duration,
         is_forced: bool,
     ) -> Result<JsonResponse<HostCommanded>, Error> {
-        let patience = wait + HOST_DRAIN_EXTRA_TIME;
+        let patience = wait + HOST_DRAIN_EXTRA_TIMEOUT;
         let (timeout, wait) = (timeout.map(format_duration), format_duration(wait));
         let query = [
             ("timeout", timeout.as_deref()),
@@ -90,7 +91,7 @@ impl AgentClient {
             ("force", is_forced.then_some("true")),
         ];
         let path = with_query(&format!("/api/v2/host/{action}"), &query);
-        self.command(&path, patience).await
+        self.post_without_body(&path, patience).await
     }
 
     pub(crate) async fn forget_host(
@@ -98,7 +99,8 @@ impl AgentClient {
         host: &str,
     ) -> Result<JsonResponse<ForgottenHost>, Error> {
         let path = format!("/api/v2/hosts/{}/forget", percent_encoded(host));
-        self.command(&path, FORGET_EXTRA_TIME).await
+        self.post_without_body(&path, FORGET_HOST_EXTRA_TIMEOUT)
+            .await
     }
 
     /// Makes `host` the home of a stateful service, that is, the host whose copy of the data is
@@ -117,7 +119,7 @@ impl AgentClient {
             ("reason", Some(reason.trim_matches('"'))),
             ("force", is_forced.then_some("true")),
         ];
-        self.command(&with_query(&path, &query), HOMES_EXTRA_TIME)
+        self.post_without_body(&with_query(&path, &query), HOMES_EXTRA_TIMEOUT)
             .await
     }
 
@@ -126,32 +128,42 @@ impl AgentClient {
         service: &str,
     ) -> Result<JsonResponse<HomeChange>, Error> {
         let path = format!("/api/v2/homes/{}/forget", percent_encoded(service));
-        self.command(&path, HOMES_EXTRA_TIME).await
+        self.post_without_body(&path, HOMES_EXTRA_TIMEOUT).await
     }
 
-    pub(crate) async fn join(&self, proof: Option<Proof>) -> Result<Joined, Error> {
+    pub(crate) async fn join(&self, proof: Option<CommandProof>) -> Result<Joined, Error> {
         let path = with_proof("/api/v2/host/join", proof.as_ref());
-        self.command(&path, KEYS_EXTRA_TIME).await?.read()
+        self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
+            .await?
+            .deserialize()
     }
 
-    pub(crate) async fn invite_hosts(&self, proof: Option<Proof>) -> Result<Invitation, Error> {
+    pub(crate) async fn invite_hosts(
+        &self,
+        proof: Option<CommandProof>,
+    ) -> Result<Invitation, Error> {
         let path = with_proof("/api/v2/invitations", proof.as_ref());
-        self.command(&path, KEYS_EXTRA_TIME).await?.read()
+        self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
+            .await?
+            .deserialize()
     }
 
-    pub(crate) async fn invite_guest(&self, proof: Option<Proof>) -> Result<Guest, Error> {
+    pub(crate) async fn invite_guest(&self, proof: Option<CommandProof>) -> Result<Guest, Error> {
         let path = with_proof("/api/v2/guests", proof.as_ref());
-        self.command(&path, KEYS_EXTRA_TIME).await?.read()
+        self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
+            .await?
+            .deserialize()
     }
 
     pub(crate) async fn expel(
         &self,
         host: &str,
-        proof: Option<Proof>,
+        proof: Option<CommandProof>,
     ) -> Result<JsonResponse<Expelled>, Error> {
         let path = format!("/api/v2/hosts/{}/expel", percent_encoded(host));
         let path = with_proof(&path, proof.as_ref());
-        self.command(&path, KEYS_EXTRA_TIME).await
+        self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
+            .await
     }
 
     /// Changes the gossip keys. `change` is the name of a `join-token` flag; `without` lists hosts
@@ -160,18 +172,20 @@ impl AgentClient {
         &self,
         change: &str,
         without: &[String],
-        proof: Option<Proof>,
+        proof: Option<CommandProof>,
     ) -> Result<ChangeReport, Error> {
         let mut path = with_proof(&format!("/api/v2/gossip-keys/{change}"), proof.as_ref());
         for host in without {
             path += &format!("&without={}", percent_encoded(host));
         }
-        self.command(&path, KEYS_EXTRA_TIME).await?.read()
+        self.post_without_body(&path, KEY_CHANGE_EXTRA_TIMEOUT)
+            .await?
+            .deserialize()
     }
 }
 
 /// Appends the query parameter that identifies the proof file to `path`. The caller must keep the
 /// proof until the agent has responded, because dropping it removes the file.
-fn with_proof(path: &str, proof: Option<&Proof>) -> String {
+fn with_proof(path: &str, proof: Option<&CommandProof>) -> String {
     format!("{path}?proof={}", proof.map_or("", |proof| &proof.text))
 }

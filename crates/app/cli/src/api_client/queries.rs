@@ -21,16 +21,16 @@ use sys::text::values::format_duration;
 use super::agent::{AgentClient, JsonResponse, with_query};
 
 /// Extra time for the agent to probe its proxy process.
-const PROBE_EXTRA_TIME: Duration = Duration::from_secs(3);
+const PROXY_PROBE_EXTRA_TIMEOUT: Duration = Duration::from_secs(3);
 /// Extra timeout for `/api/v2/explain`: the agent may queue the request, and query Docker or other
 /// hosts.
-const EXPLAIN_EXTRA_TIME: Duration = Duration::from_secs(5);
+const EXPLAIN_EXTRA_TIMEOUT: Duration = Duration::from_secs(5);
 /// Extra time for traffic statistics and problems: the agent waits for hosts that do not respond.
-const TRAFFIC_EXTRA_TIME: Duration = Duration::from_secs(15);
+const TRAFFIC_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
 /// Extra timeout for the agent to ask all other hosts where the data of stateful services is.
-pub(super) const HOMES_EXTRA_TIME: Duration = Duration::from_secs(60);
+pub(super) const HOMES_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of unhealthy instances whose check failure is fetched.
-const FAILURES_MAX: usize = 8;
+const CHECK_FAILURE_LOOKUPS_MAX: usize = 8;
 
 /// A filter for instances; the default matches all.
 #[derive(Debug, Default)]
@@ -51,44 +51,44 @@ pub(crate) struct WaitCondition<'a> {
 
 impl AgentClient {
     pub(crate) async fn overview(&self) -> Result<Overview, Error> {
-        self.get("/api/v2/overview").await?.read()
+        self.get("/api/v2/overview").await?.deserialize()
     }
 
     pub(crate) async fn settings(&self) -> Result<Settings, Error> {
-        self.get("/api/v2/settings").await?.read()
+        self.get("/api/v2/settings").await?.deserialize()
     }
 
     /// Fetches the status of the agent's components.
     pub(crate) async fn local_status(&self) -> Result<Local, Error> {
-        self.get("/api/v2/local").await?.read()
+        self.get("/api/v2/local").await?.deserialize()
     }
 
     /// Like [`Self::local_status`], but makes the agent probe its proxy process first.
     pub(crate) async fn probed_local_status(&self) -> Result<Local, Error> {
-        self.get_with_extra_time("/api/v2/local?probe=true", PROBE_EXTRA_TIME)
+        self.get_with_extra_time("/api/v2/local?probe=true", PROXY_PROBE_EXTRA_TIMEOUT)
             .await?
-            .read()
+            .deserialize()
     }
 
     #[cfg(target_os = "linux")]
-    pub(crate) async fn engine(&self) -> Result<EngineIdentity, Error> {
-        self.get("/api/v2/engine").await?.read()
+    pub(crate) async fn docker_identity(&self) -> Result<EngineIdentity, Error> {
+        self.get("/api/v2/engine").await?.deserialize()
     }
 
     /// Fetches the problems of the other members; `None` if the agent is of an earlier version.
     pub(crate) async fn cluster_problems(&self) -> Result<Option<ClusterProblems>, Error> {
         read_if_supported(
-            self.get_with_extra_time("/api/v2/problems", TRAFFIC_EXTRA_TIME)
+            self.get_with_extra_time("/api/v2/problems", TRAFFIC_EXTRA_TIMEOUT)
                 .await,
         )
     }
 
     pub(crate) async fn proxy(&self) -> Result<Proxy, Error> {
-        self.get("/api/v2/proxy").await?.read()
+        self.get("/api/v2/proxy").await?.deserialize()
     }
 
     pub(crate) async fn routes(&self) -> Result<Routes, Error> {
-        self.get("/api/v2/routes").await?.read()
+        self.get("/api/v2/routes").await?.deserialize()
     }
 
     /// Fetches the address at which the routes are served. Fails if there is none.
@@ -97,22 +97,25 @@ impl AgentClient {
         struct Binding {
             bind_ip: IpAddr,
         }
-        let Binding { bind_ip } = self.get("/api/v2/routes").await?.read()?;
+        let Binding { bind_ip } = self.get("/api/v2/routes").await?.deserialize()?;
         Ok(bind_ip)
     }
 
     pub(crate) async fn admissions(&self) -> Result<Admissions, Error> {
-        self.get("/api/v2/admissions").await?.read()
+        self.get("/api/v2/admissions").await?.deserialize()
     }
 
     /// Returns the reason why the agent does not have the keys of its cluster.
-    pub(crate) async fn exclusion(&self) -> Result<Option<String>, Error> {
-        let admissions: Admissions = self.get("/api/v2/admissions?lists=false").await?.read()?;
+    pub(crate) async fn key_exclusion_reason(&self) -> Result<Option<String>, Error> {
+        let admissions: Admissions = self
+            .get("/api/v2/admissions?lists=false")
+            .await?
+            .deserialize()?;
         Ok(admissions.exclusion)
     }
 
     pub(crate) async fn hosts(&self) -> Result<Hosts, Error> {
-        self.hosts_response().await?.read()
+        self.hosts_response().await?.deserialize()
     }
 
     pub(crate) async fn hosts_response(&self) -> Result<JsonResponse<Hosts>, Error> {
@@ -120,7 +123,7 @@ impl AgentClient {
     }
 
     pub(crate) async fn services(&self) -> Result<Services, Error> {
-        self.services_response().await?.read()
+        self.services_response().await?.deserialize()
     }
 
     pub(crate) async fn services_response(&self) -> Result<JsonResponse<Services>, Error> {
@@ -128,10 +131,12 @@ impl AgentClient {
     }
 
     pub(crate) async fn instances(&self) -> Result<Instances, Error> {
-        self.instances_with(InstanceFilter::default()).await?.read()
+        self.filtered_instances(InstanceFilter::default())
+            .await?
+            .deserialize()
     }
 
-    pub(crate) async fn instances_with(
+    pub(crate) async fn filtered_instances(
         &self,
         filter: InstanceFilter<'_>,
     ) -> Result<JsonResponse<Instances>, Error> {
@@ -146,14 +151,14 @@ impl AgentClient {
     pub(crate) async fn instance(&self, host: &str, id: &str) -> Result<InstanceDetail, Error> {
         let (host, id) = (percent_encoded(host), percent_encoded(id));
         let path = format!("/api/v2/instances/{host}/{id}");
-        self.get(&path).await?.read()
+        self.get(&path).await?.deserialize()
     }
 
     /// Fetches why the health checks of unhealthy instances failed, for those whose hosts respond.
-    pub(crate) async fn failures(&self, instances: &[&Instance]) -> CheckFailures {
+    pub(crate) async fn fetch_check_failures(&self, instances: &[&Instance]) -> CheckFailures {
         let mut failures = CheckFailures::new();
         let unhealthy = instances.iter().filter(|instance| instance.is_unhealthy());
-        for instance in unhealthy.take(FAILURES_MAX) {
+        for instance in unhealthy.take(CHECK_FAILURE_LOOKUPS_MAX) {
             let (host, id) = (&instance.hostname, &instance.id);
             let detail = self.instance(host, id).await;
             if let Some(failure) = detail.ok().and_then(|detail| detail.failure) {
@@ -165,15 +170,15 @@ impl AgentClient {
 
     /// Looks up a name as a service and as a container on the agent's host.
     pub(crate) async fn look_up_name(&self, name: &str) -> Result<Named, Error> {
-        let path = format!("/api/v2/names/{}", path_segment(name));
-        self.get(&path).await?.read()
+        let path = format!("/api/v2/names/{}", encode_path_segment(name));
+        self.get(&path).await?.deserialize()
     }
 
     pub(crate) async fn explanation(&self, subject: &str) -> Result<Explanation, Error> {
-        let path = format!("/api/v2/explain/{}", path_segment(subject));
-        self.get_with_extra_time(&path, EXPLAIN_EXTRA_TIME)
+        let path = format!("/api/v2/explain/{}", encode_path_segment(subject));
+        self.get_with_extra_time(&path, EXPLAIN_EXTRA_TIMEOUT)
             .await?
-            .read()
+            .deserialize()
     }
 
     /// Waits until all hosts confirm that the instances with this name or ID meet `goal`.
@@ -213,7 +218,7 @@ impl AgentClient {
         window: &str,
         service: Option<&str>,
     ) -> Result<TrafficSummary, Error> {
-        self.traffic_response(window, service).await?.read()
+        self.traffic_response(window, service).await?.deserialize()
     }
 
     pub(crate) async fn traffic_response(
@@ -223,28 +228,28 @@ impl AgentClient {
     ) -> Result<JsonResponse<TrafficSummary>, Error> {
         let query = [("window", Some(window)), ("service", service)];
         let path = with_query("/api/v2/traffic", &query);
-        self.get_with_extra_time(&path, TRAFFIC_EXTRA_TIME).await
+        self.get_with_extra_time(&path, TRAFFIC_EXTRA_TIMEOUT).await
     }
 
     /// Fetches the traffic of the last minute, without extra time for hosts that do not respond.
     #[cfg(target_os = "linux")]
     pub(crate) async fn recent_traffic(&self, service: &str) -> Result<TrafficSummary, Error> {
         let path = with_query("/api/v2/traffic", &[("service", Some(service))]);
-        self.get(&path).await?.read()
+        self.get(&path).await?.deserialize()
     }
 
     /// Fetches the homes (the hosts that hold the data of stateful services); `None` if the agent
     /// is too old. With `probes`, the agent also checks whether each of these hosts responds.
     pub(crate) async fn homes(&self, probes: bool) -> Result<Option<Homes>, Error> {
         let path = format!("/api/v2/homes?probe={probes}");
-        read_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIME).await)
+        read_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
     }
 
     /// Fetches each host's inventory of a project's data; `None` if the agent is of an earlier
     /// version.
     pub(crate) async fn inventories(&self, project: &str) -> Result<Option<Inventories>, Error> {
         let path = format!("/api/v2/inventories/{}", percent_encoded(project));
-        read_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIME).await)
+        read_if_supported(self.get_with_extra_time(&path, HOMES_EXTRA_TIMEOUT).await)
     }
 }
 
@@ -260,11 +265,11 @@ fn read_if_supported<T: DeserializeOwned>(
 ) -> Result<Option<T>, Error> {
     match response {
         Err(failure) if failure.exit == Exit::No => Ok(None),
-        document => document?.read().map(Some),
+        document => document?.deserialize().map(Some),
     }
 }
 
 /// Percent-encodes a path segment, including dots, because `.` and `..` would be resolved.
-fn path_segment(word: &str) -> String {
+fn encode_path_segment(word: &str) -> String {
     percent_encoded(word).replace('.', "%2E")
 }

@@ -12,40 +12,43 @@ use problem::Error;
 use super::agent::with_query;
 use crate::api_client::{
     agent::AgentClient,
-    mutations::{DrainAction, DrainTimes},
+    mutations::{DrainAction, DrainTimeouts},
     queries::{InstanceFilter, WaitCondition},
 };
 
 /// Extra time for the agent to ask the hosts that grant the deploy lock.
-const LOCK_EXTRA_TIME: Duration = Duration::from_secs(30);
+const DEPLOY_LOCK_EXTRA_TIMEOUT: Duration = Duration::from_secs(30);
 /// Extra time for the agent to query Docker, and then all hosts for their traffic statistics.
-const DOCKER_EXTRA_TIME: Duration = Duration::from_secs(15);
+const DOCKER_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl AgentClient {
-    pub(crate) async fn note_deploy(
+    pub(crate) async fn record_deploy_event(
         &self,
         project: &str,
         event: &DeployEvent,
     ) -> Result<(), Error> {
         let path = format!("/api/v2/deploys/{}/events", percent_encoded(project));
-        self.post::<DeployNoted>(&path, Some(encode(event)), DOCKER_EXTRA_TIME)
+        self.post::<DeployNoted>(&path, Some(encode(event)), DOCKER_EXTRA_TIMEOUT)
             .await
             .map(drop)
     }
 
     /// Records a finished deploy and its commit: the only deploy report that a 0.6.0 agent accepts.
-    pub(crate) async fn note_commit(
+    pub(crate) async fn record_legacy_deploy(
         &self,
         project: &str,
         commit: Option<&str>,
     ) -> Result<(), Error> {
         let path = format!("/api/v2/deploys/{}", percent_encoded(project));
-        self.command::<DeployNoted>(&with_query(&path, &[("commit", commit)]), DOCKER_EXTRA_TIME)
-            .await
-            .map(drop)
+        self.post_without_body::<DeployNoted>(
+            &with_query(&path, &[("commit", commit)]),
+            DOCKER_EXTRA_TIMEOUT,
+        )
+        .await
+        .map(drop)
     }
 
-    pub(crate) async fn compare(
+    pub(crate) async fn fetch_deploy_status(
         &self,
         project: &str,
         asks_peers: bool,
@@ -55,9 +58,9 @@ impl AgentClient {
             percent_encoded(project)
         );
         Ok(self
-            .get_with_extra_time::<DeployStatus>(&path, DOCKER_EXTRA_TIME)
+            .get_with_extra_time::<DeployStatus>(&path, DOCKER_EXTRA_TIMEOUT)
             .await?
-            .read()?
+            .deserialize()?
             .services)
     }
 }
@@ -73,10 +76,15 @@ impl effects::Agent for RolloutAgent<'_> {
             service: Some(service),
             ..InstanceFilter::default()
         };
-        Ok(self.api.instances_with(filter).await?.read()?.instances)
+        Ok(self
+            .api
+            .filtered_instances(filter)
+            .await?
+            .deserialize()?
+            .instances)
     }
 
-    async fn check(&self, id: &str) -> Result<AgentCheck, Error> {
+    async fn health_check_result(&self, id: &str) -> Result<AgentCheck, Error> {
         Ok(match self.api.instance(self.hostname, id).await?.check {
             Some(check) if check.status == Status::Alive => AgentCheck::Passes,
             Some(check) => check
@@ -86,7 +94,7 @@ impl effects::Agent for RolloutAgent<'_> {
         })
     }
 
-    async fn calls(&self, service: &str) -> Result<Vec<InstanceCallStats>, Error> {
+    async fn call_stats(&self, service: &str) -> Result<Vec<InstanceCallStats>, Error> {
         let services = self.api.recent_traffic(service).await?.services;
         let instances = services.into_iter().flat_map(|service| service.instances);
         let calls = instances.map(|instance| InstanceCallStats {
@@ -111,7 +119,7 @@ impl effects::Agent for RolloutAgent<'_> {
         wait: Duration,
         idle: Duration,
     ) -> Result<Commanded, Error> {
-        let times = DrainTimes {
+        let times = DrainTimeouts {
             timeout: Some(timeout),
             wait: Some(wait),
             idle: Some(idle),
@@ -119,52 +127,65 @@ impl effects::Agent for RolloutAgent<'_> {
         self.api
             .set_drain(id, DrainAction::Drain, times)
             .await?
-            .read()
+            .deserialize()
     }
 
     async fn undrain(&self, id: &str) -> Result<(), Error> {
         self.api
-            .set_drain(id, DrainAction::Undrain, DrainTimes::default())
+            .set_drain(id, DrainAction::Undrain, DrainTimeouts::default())
             .await?;
         Ok(())
     }
 
-    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error> {
+    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<Waited, Error> {
         self.api
             .wait(id, WaitCondition::default(), timeout)
             .await?
-            .read()
+            .deserialize()
     }
 
-    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error> {
+    async fn hold_traffic(&self, service: &str, except: &[&str]) -> Result<(), Error> {
         let path = format!("/api/v2/holds/{}/take", percent_encoded(service));
         let path = with_query(&path, &[("except", Some(&except.join(",")))]);
-        self.api.command::<Hold>(&path, Duration::ZERO).await?;
+        self.api
+            .post_without_body::<Hold>(&path, Duration::ZERO)
+            .await?;
         Ok(())
     }
 
     async fn end_hold(&self, service: &str) -> Result<(), Error> {
         let path = format!("/api/v2/holds/{}/end", percent_encoded(service));
-        self.api.command::<Hold>(&path, Duration::ZERO).await?;
+        self.api
+            .post_without_body::<Hold>(&path, Duration::ZERO)
+            .await?;
         Ok(())
     }
 
     async fn report_event(&self, project: &str, event: &DeployEvent) -> Result<(), Error> {
-        self.api.note_deploy(project, event).await
+        self.api.record_deploy_event(project, event).await
     }
 
-    async fn compare(&self, project: &str, asks_peers: bool) -> Result<Vec<ServiceStatus>, Error> {
-        self.api.compare(project, asks_peers).await
+    async fn compare_with_desired_state(
+        &self,
+        project: &str,
+        asks_peers: bool,
+    ) -> Result<Vec<ServiceStatus>, Error> {
+        self.api.fetch_deploy_status(project, asks_peers).await
     }
 
     async fn acquire_lock(&self, service: &str) -> Result<Turn, Error> {
         let path = format!("/api/v2/turns/{}/take", percent_encoded(service));
-        self.api.command(&path, LOCK_EXTRA_TIME).await?.read()
+        self.api
+            .post_without_body(&path, DEPLOY_LOCK_EXTRA_TIMEOUT)
+            .await?
+            .deserialize()
     }
 
     async fn release_lock(&self, service: &str) -> Result<(), Error> {
         let path = format!("/api/v2/turns/{}/end", percent_encoded(service));
-        self.api.command::<Turn>(&path, Duration::ZERO).await?;
+        self.api
+            .post_without_body::<Turn>(&path, Duration::ZERO)
+            .await?;
         Ok(())
     }
 }

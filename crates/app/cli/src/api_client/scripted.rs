@@ -12,12 +12,12 @@ use super::{address::Connection, agent::AgentClient};
 
 /// Scripted responses by path, without the query, and one for all other paths.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Script {
+pub(crate) struct ResponseScript {
     by_path: BTreeMap<String, String>,
     otherwise: Option<String>,
 }
 
-impl Script {
+impl ResponseScript {
     /// Returns a script that sends the same bytes for every request.
     pub(crate) fn raw(response: &str) -> Self {
         Self {
@@ -36,13 +36,13 @@ impl Script {
 
     /// Adds a JSON response for this path below `/api/v2`.
     #[must_use]
-    pub(crate) fn v2(self, path: &str, body: &str) -> Self {
-        self.at(&format!("/api/v2/{path}"), 200, body)
+    pub(crate) fn with_v2_response(self, path: &str, body: &str) -> Self {
+        self.with_response(&format!("/api/v2/{path}"), 200, body)
     }
 
     /// Adds a response for this path.
     #[must_use]
-    pub(crate) fn at(mut self, path: &str, status: u16, body: &str) -> Self {
+    pub(crate) fn with_response(mut self, path: &str, status: u16, body: &str) -> Self {
         self.by_path.insert(path.to_owned(), response(status, body));
         self
     }
@@ -54,7 +54,7 @@ fn response(status: u16, body: &str) -> String {
 }
 
 /// Returns the options that select the agent.
-pub(crate) fn connection(agent: &AgentClient) -> Connection {
+pub(crate) fn connection_flags_for(agent: &AgentClient) -> Connection {
     let mut connection = Connection::default();
     connection.addr = Some(agent.endpoint.address.to_string());
     connection
@@ -62,7 +62,9 @@ pub(crate) fn connection(agent: &AgentClient) -> Connection {
 
 /// Starts the server. Returns a client for it, and the heads of the requests that it receives. For
 /// other paths it responds like an agent that does not know the instance.
-pub(crate) async fn agent(script: Script) -> (AgentClient, mpsc::UnboundedReceiver<String>) {
+pub(crate) async fn start_mock_agent(
+    script: ResponseScript,
+) -> (AgentClient, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let http_bind = listener.local_addr().unwrap().to_string();
     let (heads_tx, heads_rx) = mpsc::unbounded_channel();

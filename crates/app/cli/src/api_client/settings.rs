@@ -8,8 +8,8 @@ use std::{
 
 use api::schema::{self, Setting};
 use config::{
-    AgentFlags, Config, ConfigError, Flags, HIDDEN, ResolvePurpose, UserDirectories, environment,
-    print, user_directories,
+    AgentFlags, Config, ConfigError, Flags, HIDDEN_PLACEHOLDER, ResolvePurpose, UserDirectories,
+    environment, print, user_directories,
     variables::{BIND_PORT, HAPROXY_DIR, STATE_DIR, is_setting},
 };
 use keys::key_file::GossipKeys;
@@ -49,7 +49,7 @@ impl AgentSettings {
     ) -> Result<Config, Vec<ConfigError>> {
         let mut variables = environment.clone();
         variables.retain(|name, _| !is_setting(name));
-        let has_hidden_token = self.value("SIDECAR_API_TOKEN") == Some(HIDDEN);
+        let has_hidden_token = self.value("SIDECAR_API_TOKEN") == Some(HIDDEN_PLACEHOLDER);
         for setting in &self.0.settings {
             let name = &setting.name;
             let is_hidden = SECRET_VARIABLES.contains(&name.as_str())
@@ -62,9 +62,9 @@ impl AgentSettings {
         let hostname = self.value("SIDECAR_NODE_NAME").unwrap_or_default();
         let mut config =
             Config::resolve_for(ResolvePurpose::Keyless, &Flags::new(), &variables, hostname)?;
-        config.static_file = self.absolute(&config.static_file);
+        config.static_file = self.absolute_path(&config.static_file);
         if let GossipKeys::File(path) = &mut config.gossip_security.keys {
-            *path = self.absolute(path);
+            *path = self.absolute_path(path);
         }
         config.warnings.clone_from(&self.0.warnings);
         Ok(config)
@@ -80,7 +80,8 @@ impl AgentSettings {
         let path = |name: &str| {
             let mut settings = self.0.settings.iter();
             let setting = settings.find(|setting| setting.name == name)?;
-            (setting.source == user_directories::ORIGIN).then(|| PathBuf::from(&setting.value))
+            (setting.source == user_directories::ORIGIN_LABEL)
+                .then(|| PathBuf::from(&setting.value))
         };
         UserDirectories {
             state: path(STATE_DIR.name()),
@@ -89,16 +90,16 @@ impl AgentSettings {
         }
     }
 
-    fn absolute(&self, path: &Path) -> PathBuf {
+    fn absolute_path(&self, path: &Path) -> PathBuf {
         Path::new(self.0.directory.as_deref().unwrap_or_default()).join(path)
     }
 
     /// Returns the agent's settings that differ from those of `own`. Hidden values count as equal
     /// if both are set.
-    pub(crate) fn differing(&self, own: &Config) -> Vec<&Setting> {
+    pub(crate) fn differing_settings(&self, own: &Config) -> Vec<&Setting> {
         let differs = |setting: &&Setting| {
             own.setting(&setting.name).is_some_and(|own| {
-                let both_set = !own.value.is_empty() && setting.value == HIDDEN;
+                let both_set = !own.value.is_empty() && setting.value == HIDDEN_PLACEHOLDER;
                 own.public_value() != setting.value && !both_set
             })
         };
@@ -125,7 +126,7 @@ pub(crate) struct LocalAgent {
 impl LocalAgent {
     /// Returns `None` if no agent responds, or an older one that does not publish its settings.
     pub(crate) async fn find() -> Option<Self> {
-        let agents = api_beacon::published();
+        let agents = api_beacon::published_addresses();
         let mut variables = environment();
         variables.remove("SIDECAR_ADDR");
         // This process's configuration may be meant for an agent that is yet to start, with another
@@ -144,8 +145,9 @@ impl LocalAgent {
     /// Returns the configuration of this process. Default directories are taken from the running
     /// agent, which may run as another user. The exception is a configuration with another gossip
     /// port, which is meant for a second agent.
-    pub(crate) fn resolve(&self, flags: &AgentFlags) -> Result<Config, Vec<ConfigError>> {
-        let config = flags.resolve_in(ResolvePurpose::Agent, &self.settings.user_directories());
+    pub(crate) fn resolve_config(&self, flags: &AgentFlags) -> Result<Config, Vec<ConfigError>> {
+        let config = flags
+            .resolve_with_directories(ResolvePurpose::Agent, &self.settings.user_directories());
         let port = self.settings.value(BIND_PORT.name());
         let port = port.and_then(|port| port.parse().ok());
         match config {
@@ -159,7 +161,7 @@ impl LocalAgent {
             agent: self.address.clone(),
             differing: self
                 .settings
-                .differing(config)
+                .differing_settings(config)
                 .into_iter()
                 .cloned()
                 .collect(),
@@ -231,7 +233,7 @@ pub(crate) mod tests {
             ("HAPROXY_RELOAD_COMMAND", "reload --password s3cret"),
         ]);
         let names = |own: &Config| {
-            let differing = published.differing(own).into_iter();
+            let differing = published.differing_settings(own).into_iter();
             Vec::from_iter(differing.map(|setting| setting.name.clone()))
         };
         let same = config(&[
@@ -243,7 +245,7 @@ pub(crate) mod tests {
         let bare = config(&[]);
         let all = "SIDECAR_SEEDS SIDECAR_API_TOKEN SIDECAR_PROXY HAPROXY_RELOAD_COMMAND";
         assert_eq!(names(&bare).join(" "), all);
-        let listed = format!("{:?}", published.differing(&bare));
+        let listed = format!("{:?}", published.differing_settings(&bare));
         for secret in ["0123456789abcdef", "s3cret"] {
             assert!(!listed.contains(secret), "{listed}");
         }

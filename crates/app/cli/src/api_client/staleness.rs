@@ -5,7 +5,7 @@ use api::schema::Overview;
 use crate::terminal::output::print_message;
 
 /// Prints a warning on standard error if the agent's catalog may be stale.
-pub(crate) fn warn(overview: &Overview) {
+pub(crate) fn warn_if_stale(overview: &Overview) {
     if let Some(stale) = overview.status.staleness_warning() {
         print_message(&stale.to_string());
     }

@@ -12,22 +12,22 @@ use super::agent::AgentClient;
 use crate::terminal::output::print_message;
 
 /// Hint for an argument that matches nothing.
-pub(crate) const ONLY_LOCAL_NAMES: &str =
+pub(crate) const LOCAL_NAMES_HINT: &str =
     "container names work only on the container's own host, so use the ID on other hosts";
 
 /// A command-line argument, with the service and container that it names.
 #[derive(Debug)]
-pub(crate) struct Subject<'a> {
+pub(crate) struct ResolvedArgument<'a> {
     word: &'a str,
     named: Named,
 }
 
-impl<'a> Subject<'a> {
+impl<'a> ResolvedArgument<'a> {
     /// Resolves an argument, and tells the user if it is ambiguous, or if containers cannot be
     /// looked up.
     pub(crate) async fn resolve(agent: &AgentClient, word: &'a str) -> Self {
         let subject = Self::look_up(agent, word).await;
-        if let Some(notice) = subject.notice() {
+        if let Some(notice) = subject.ambiguity_notice() {
             print_message(&notice);
         }
         subject
@@ -36,7 +36,7 @@ impl<'a> Subject<'a> {
     /// Like [`Self::resolve`], but prints no message.
     pub(crate) async fn look_up(agent: &AgentClient, word: &'a str) -> Self {
         let mut named = Named::default();
-        if !is_id(word) && word.parse::<u16>().is_err() {
+        if !is_container_id(word) && word.parse::<u16>().is_err() {
             // Ignore errors: an older agent cannot look up containers, and the command's own
             // request reports other failures.
             named = agent.look_up_name(word).await.unwrap_or_default();
@@ -59,21 +59,23 @@ impl<'a> Subject<'a> {
     }
 
     /// Returns the removed container that had this name, unless the argument selects a service.
-    pub(crate) fn removed(&self) -> Option<&Container> {
+    pub(crate) fn removed_container(&self) -> Option<&Container> {
         let removed = self.named.removed.as_ref();
         removed.filter(|container| self.named.instances == 0 && container.service != self.word)
     }
 
     /// Whether no service and no container has this name yet.
     pub(crate) fn is_unknown_name(&self) -> bool {
-        !is_id(self.word) && self.named.instances == 0 && self.container_with_name().is_none()
+        !is_container_id(self.word)
+            && self.named.instances == 0
+            && self.container_with_name().is_none()
     }
 
     /// Returns a service name, or an instance ID or a prefix of one.
     pub(crate) fn selector(&self) -> &str {
         match self.container() {
             Some(container) => &container.id,
-            None if is_id(self.word) => short_id(self.word),
+            None if is_container_id(self.word) => short_id(self.word),
             None => self.word,
         }
     }
@@ -81,19 +83,19 @@ impl<'a> Subject<'a> {
     /// Returns the ID of the container that the argument may select, whether or not it is an
     /// instance.
     pub(crate) fn container_id(&self) -> Option<&str> {
-        Some(self.selector()).filter(|selector| is_id(selector))
+        Some(self.selector()).filter(|selector| is_container_id(selector))
     }
 
     /// Like [`Self::selector`], but if the container is not announced as an instance, returns its
     /// name instead of its ID.
-    pub(crate) fn announced_selector(&self) -> &str {
+    pub(crate) fn selector_or_container_name(&self) -> &str {
         match self.container() {
             Some(Container { status: None, .. }) => self.word,
             _ => self.selector(),
         }
     }
 
-    fn notice(&self) -> Option<String> {
+    fn ambiguity_notice(&self) -> Option<String> {
         let (word, is_service) = (self.word, self.named.instances > 0);
         if let Some(trouble) = self.named.trouble.as_ref().filter(|_| !is_service) {
             return Some(format!(
@@ -111,7 +113,7 @@ impl<'a> Subject<'a> {
 }
 
 /// Whether `word` is a container ID in the short or full form that Docker prints.
-fn is_id(word: &str) -> bool {
+fn is_container_id(word: &str) -> bool {
     [SHORT_ID_CHARS, FULL_ID_CHARS].contains(&word.len())
         && word.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
@@ -140,8 +142,8 @@ mod tests {
                 container,
                 ..Named::default()
             };
-            let subject = Subject { word: "web", named };
-            let outcome = (subject.selector(), subject.notice().is_some());
+            let subject = ResolvedArgument { word: "web", named };
+            let outcome = (subject.selector(), subject.ambiguity_notice().is_some());
             assert_eq!(outcome, (selector, is_ambiguous), "{subject:?}");
         }
     }

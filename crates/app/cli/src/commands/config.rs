@@ -3,7 +3,7 @@
 
 use config::{
     AgentFlags, Config, ConfigError, invalid_config_error,
-    print::{self, UNUSABLE, indented},
+    print::{self, INVALID_CONFIG_MESSAGE, indent_lines},
 };
 use problem::{Finding, Mark};
 use sys::text::pluralize;
@@ -36,29 +36,36 @@ pub async fn print_config(
     let outcome = match &service {
         // An ignored join line is not an invalid value, but fail anyway: the agent would not join
         // its cluster.
-        Some(service) if has_failed => service.resolve().and(Err(Vec::new())),
-        Some(service) => service.resolve(),
+        Some(service) if has_failed => service.resolve_config().and(Err(Vec::new())),
+        Some(service) => service.resolve_config(),
         None => agent
             .as_ref()
-            .map_or_else(|| flags.resolve(), |agent| agent.resolve(flags)),
+            .map_or_else(|| flags.resolve(), |agent| agent.resolve_config(flags)),
     };
     let outcome = outcome.and_then(require_reachable);
     let running = agent.zip(outcome.as_ref().ok());
     let running = running.map(|(agent, config)| agent.compare(config));
     let failure = match (&outcome, &service) {
         (Ok(_), _) => None,
-        (Err(_), Some(_)) if has_failed => Some(anyhow::anyhow!("{UNUSABLE}:{}", lines(&findings))),
+        (Err(_), Some(_)) if has_failed => Some(anyhow::anyhow!(
+            "{INVALID_CONFIG_MESSAGE}:{}",
+            format_findings(&findings)
+        )),
         (Err(errors), _) if json => Some(anyhow::anyhow!(
-            "{UNUSABLE}: it has {}",
+            "{INVALID_CONFIG_MESSAGE}: it has {}",
             pluralize(errors.len(), "problem")
         )),
         (Err(errors), _) => Some(invalid_config_error(errors)),
     };
     let mut printed = Ok(());
     if json {
-        printed = output.json(&print::json(&outcome, running.as_ref(), &findings));
+        printed = output.json(&print::config_report_json(
+            &outcome,
+            running.as_ref(),
+            &findings,
+        ));
     } else if let Ok(config) = &outcome {
-        let mut lines = config.lines();
+        let mut lines = config.display_lines();
         lines.extend(
             config
                 .warnings
@@ -66,7 +73,11 @@ pub async fn print_config(
                 .map(|warning| format!("warning: {warning}")),
         );
         lines.extend(running.iter().flat_map(SettingsComparison::lines));
-        lines.extend(findings.iter().map(|step| finding::line(step, output)));
+        lines.extend(
+            findings
+                .iter()
+                .map(|step| finding::format_finding(step, output)),
+        );
         printed = output.lines(&lines);
     }
     match failure {
@@ -76,14 +87,18 @@ pub async fn print_config(
 }
 
 fn require_reachable(config: Config) -> Result<Config, Vec<ConfigError>> {
-    match config.unreachable_address() {
+    match config.unreachable_address_error() {
         Some(error) => Err(vec![error]),
         None => Ok(config),
     }
 }
 
 /// Formats findings as the continuation lines of an error message.
-fn lines(findings: &[Finding]) -> String {
+fn format_findings(findings: &[Finding]) -> String {
     let output = Output::stderr();
-    indented(findings.iter().map(|step| finding::line(step, &output)))
+    indent_lines(
+        findings
+            .iter()
+            .map(|step| finding::format_finding(step, &output)),
+    )
 }

@@ -11,7 +11,7 @@ use history::{
 };
 use problem::{Error, Exit};
 
-use super::{drain::duration, projects};
+use super::{drain::parse_positive_duration, projects};
 use crate::{
     api_client::{address::Connection, agent::AgentClient},
     terminal::{
@@ -28,7 +28,7 @@ pub struct Options {
     #[arg(value_name = "SERVICE|PROJECT")]
     service: Option<String>,
     /// Maximum age of the events, up to 24h.
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_positive_duration)]
     since: Duration,
     #[command(flatten)]
     connection: Connection,
@@ -42,7 +42,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let document = agent
         .history(options.since, options.service.as_deref())
         .await?;
-    let mut history = document.read()?;
+    let mut history = document.deserialize()?;
     let mut text = document.text;
     if let Some(word) = options
         .service
@@ -50,19 +50,22 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         .filter(|_| history.events.is_empty() && history.homes.is_empty())
     {
         let Services { services, .. } = agent.services().await?;
-        let names = projects::select(word, &services);
+        let names = projects::select_services(word, &services);
         for name in names.into_iter().filter(|name| name != word) {
-            let of_service = agent.history(options.since, Some(name)).await?.read()?;
-            add_events(&mut history.events, of_service.events);
+            let of_service = agent
+                .history(options.since, Some(name))
+                .await?
+                .deserialize()?;
+            merge_events(&mut history.events, of_service.events);
             history.homes.extend(of_service.homes);
             text = encode(&history);
         }
     }
-    add_events(&mut history.events, history.homes);
+    merge_events(&mut history.events, history.homes);
     if options.json {
         output.json(&text)?;
     } else {
-        output.table(&table(&history.events, output))?;
+        output.table(&events_table(&history.events, output))?;
     }
     if !history.unanswered.is_empty() {
         let hosts = history.unanswered.join(", ");
@@ -88,7 +91,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 
 /// Merges `others` into `events` in time order, skipping duplicates: a host's events are returned
 /// with each of its services.
-fn add_events(events: &mut Vec<ClusterEvent>, mut others: Vec<ClusterEvent>) {
+fn merge_events(events: &mut Vec<ClusterEvent>, mut others: Vec<ClusterEvent>) {
     others.retain(|other| events.iter().all(|known| known.event != other.event));
     for other in others {
         let place = events.partition_point(|known| known.event.at <= other.event.at);
@@ -96,11 +99,11 @@ fn add_events(events: &mut Vec<ClusterEvent>, mut others: Vec<ClusterEvent>) {
     }
 }
 
-fn table(events: &[ClusterEvent], output: &Output) -> Table {
+fn events_table(events: &[ClusterEvent], output: &Output) -> Table {
     let mut table = Table::new([
         "TIME", "HOST", "SERVICE", "ID", "VERSION", "EVENT", "KNOWN", "REASON",
     ]);
-    table.prefer(&["TIME", "EVENT", "SERVICE", "HOST"]);
+    table.prioritise_columns(&["TIME", "EVENT", "SERVICE", "HOST"]);
     for ClusterEvent { event, reached } in events {
         let spread = match reached {
             Some(Reached { hosts: 1, last, .. }) => format!("to {last}"),
@@ -138,14 +141,14 @@ fn table(events: &[ClusterEvent], output: &Output) -> Table {
             }
         };
         let (at, host) = (format_timestamp_millis(event.at), event.host.clone());
-        let summary = summary(&event.incident, output);
+        let summary = describe_incident(&event.incident, output);
         table.row([at, host, service, id, version, summary, spread, reason]);
     }
     table
 }
 
 /// Describes an event in a few words.
-fn summary(incident: &Incident, output: &Output) -> String {
+fn describe_incident(incident: &Incident, output: &Output) -> String {
     let summary = match *incident {
         Incident::Host { state } => match state {
             HostState::Alive => "host joined",
@@ -172,7 +175,7 @@ fn summary(incident: &Incident, output: &Output) -> String {
             (Status::Tombstone, _) => {
                 return format!(
                     "{} → {status}",
-                    output.status(&InstanceStatus::Tombstone, false)
+                    output.status_text(&InstanceStatus::Tombstone, false)
                 );
             }
             _ if previous == status => "changed",
@@ -202,7 +205,7 @@ mod tests {
             TIME                      HOST    SERVICE  ID        VERSION  EVENT              KNOWN                   REASON
             2026-02-03T12:00:00.123Z  web-01  web      aaaa1111  1.4      started            to web-01               -
             2026-02-03T12:00:01.000Z  web-01  web      aaaa1111  1.4      Alive → Unhealthy  to 3 hosts after 12 ms  status 503: busy\u{1b}[2J
-            2026-02-03T12:00:02.000Z  web-02  -        -         -        host died          -                       -"#]].assert_eq(&table(&events, &Output::buffer()).lines(usize::MAX).join("\n"));
+            2026-02-03T12:00:02.000Z  web-02  -        -         -        host died          -                       -"#]].assert_eq(&events_table(&events, &Output::buffer()).lines(usize::MAX).join("\n"));
         expect![[r#"
             TIME                      HOST    SERVICE  ID        VERSION  EVENT
             2026-02-03T12:00:00.123Z  web-01  web      aaaa1111  1.4      started
@@ -210,10 +213,14 @@ mod tests {
             2026-02-03T12:00:01.000Z  web-01  web      aaaa1111  1.4      Alive → Unhealthy
                 known: to 3 hosts after 12 ms; reason: status 503: busy\u{1b}[2J
             2026-02-03T12:00:02.000Z  web-02  -        -         -        host died"#]]
-        .assert_eq(&table(&events, &Output::buffer()).lines(80).join("\n"));
+        .assert_eq(
+            &events_table(&events, &Output::buffer())
+                .lines(80)
+                .join("\n"),
+        );
         let narrow = "2026-02-03T12:00:01.000Z  web      Alive → Unhealthy".to_owned();
         assert!(
-            table(&events, &Output::buffer())
+            events_table(&events, &Output::buffer())
                 .lines(55)
                 .contains(&narrow)
         );

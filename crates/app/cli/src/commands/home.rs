@@ -11,7 +11,7 @@ use crate::{
     terminal::{
         output::{Output, print_message},
         table::Table,
-        text::{abbreviated_list, age, printable_message},
+        text::{abbreviated_list, format_age, printable_message},
     },
 };
 
@@ -57,13 +57,13 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             if let Some(service) = service {
                 known.homes = vec![find_home(&known, service)?.clone()];
             }
-            return show(&agent, &known, &all.instances, options, output).await;
+            return print_homes(&agent, &known, &all.instances, options, output).await;
         }
     };
-    let change = document.read()?;
+    let change = document.deserialize()?;
     match options.json {
         true => output.json(&document.text)?,
-        false => output.lines(&report(&change, &all.instances))?,
+        false => output.lines(&home_change_lines(&change, &all.instances))?,
     }
     Ok(match change.unconfirmed.is_empty() {
         true => Exit::Ok,
@@ -87,7 +87,7 @@ fn find_home<'a>(known: &'a Homes, service: &str) -> Result<&'a Home, Error> {
     })
 }
 
-async fn show(
+async fn print_homes(
     agent: &AgentClient,
     known: &Homes,
     instances: &[Instance],
@@ -117,7 +117,7 @@ async fn show(
     for home in &known.homes {
         let state = if runs_on(instances, &home.service, &home.host) {
             "runs"
-        } else if running(instances, &home.service).any(is_without_data) {
+        } else if running_instances(instances, &home.service).any(is_stateless_project_instance) {
             "unused"
         } else if !home.is_member {
             "host away"
@@ -127,14 +127,14 @@ async fn show(
             "stopped"
         };
         let mut others = home.rivals.clone();
-        others.extend(other_copies(instances, &home.service, &home.host));
+        others.extend(other_hosts_running(instances, &home.service, &home.host));
         others.sort();
         others.dedup();
         table.row([
             &*home.service,
             &home.host,
             state,
-            &age(&home.since, &overview.now),
+            &format_age(&home.since, &overview.now),
             home.reason.explanation(),
             &others.join(" "),
         ]);
@@ -147,7 +147,7 @@ async fn show(
 }
 
 /// Whether the instance belongs to a stateless Compose service, which gets traffic on any host.
-fn is_without_data(instance: &Instance) -> bool {
+fn is_stateless_project_instance(instance: &Instance) -> bool {
     instance.project.as_ref().is_some_and(|part| !part.data)
 }
 
@@ -160,30 +160,33 @@ async fn runs_with_plain_compose(agent: &AgentClient, home: &Home) -> bool {
     let Ok(Some(inventories)) = agent.inventories(project).await else {
         return false;
     };
-    inventories.of(&home.host).is_some_and(|inventory| {
+    inventories.for_host(&home.host).is_some_and(|inventory| {
         let is_chosen = inventory.chosen.iter().any(|chosen| chosen == name);
         let mut services = inventory.services.iter();
         !is_chosen && services.any(|service| service.service == name && service.is_running)
     })
 }
 
-fn running<'a>(instances: &'a [Instance], service: &'a str) -> impl Iterator<Item = &'a Instance> {
+fn running_instances<'a>(
+    instances: &'a [Instance],
+    service: &'a str,
+) -> impl Iterator<Item = &'a Instance> {
     let all = instances.iter();
     all.filter(move |instance| instance.name == service && !instance.is_gone())
 }
 
 fn runs_on(instances: &[Instance], service: &str, host: &str) -> bool {
-    running(instances, service).any(|instance| instance.hostname == host)
+    running_instances(instances, service).any(|instance| instance.hostname == host)
 }
 
 /// The hosts besides `home` on which a service runs.
-fn other_copies(instances: &[Instance], service: &str, home: &str) -> Vec<String> {
-    let hosts = running(instances, service).map(|instance| instance.hostname.clone());
+fn other_hosts_running(instances: &[Instance], service: &str, home: &str) -> Vec<String> {
+    let hosts = running_instances(instances, service).map(|instance| instance.hostname.clone());
     hosts.filter(|host| host != home).collect()
 }
 
 /// Describes a change of home, and how to undo it.
-pub(super) fn report(change: &HomeChange, instances: &[Instance]) -> Vec<String> {
+pub(super) fn home_change_lines(change: &HomeChange, instances: &[Instance]) -> Vec<String> {
     let service = &change.service;
     let mut lines = Vec::new();
     match &change.host {

@@ -30,20 +30,20 @@ use crate::{
 };
 
 /// Retry policy for an agent that has just started.
-const START_RETRY: RetryPolicy = RetryPolicy {
+const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(10),
     interval: Duration::from_millis(100),
 };
 
 /// Retry policy for forgetting a service's home (the host with its data). The agent refuses that
 /// until it has noticed that the service is gone.
-const FORGET_RETRY: RetryPolicy = RetryPolicy {
+const FORGET_HOME_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(10),
     interval: Duration::from_millis(200),
 };
 
 /// Retry policy for an agent that restarts during a deploy.
-const RESTART_RETRY: RetryPolicy = RetryPolicy {
+const AGENT_RESTART_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(60),
     interval: Duration::from_millis(200),
 };
@@ -57,11 +57,14 @@ pub(super) const CONSOLE: Console = Console {
 };
 
 impl Cluster for Connection {
-    async fn engine(&self) -> Result<EngineIdentity, Error> {
-        AgentClient::from_connection(self)?.engine().await
+    async fn daemon_identity(&self) -> Result<EngineIdentity, Error> {
+        AgentClient::from_connection(self)?.docker_identity().await
     }
 
-    async fn facts(&self, probes_homes: bool) -> Result<(ClusterFacts, StandInDirectory), Error> {
+    async fn cluster_facts(
+        &self,
+        probes_homes: bool,
+    ) -> Result<(ClusterFacts, StandInDirectory), Error> {
         let agent = AgentClient::from_connection(self)?;
         let overview = agent.overview().await?;
         let Some(directory) = overview.proxy.stand_ins else {
@@ -126,7 +129,7 @@ impl Cluster for Connection {
     ) -> Result<HomeChange, Error> {
         let agent = AgentClient::from_connection(self)?;
         let change = agent.set_home(service, host, reason, force).await?;
-        change.read()
+        change.deserialize()
     }
 }
 
@@ -138,7 +141,7 @@ impl MemberAgent for Connection {
             .hostname)
     }
 
-    async fn describe(&self, host: &mut HostDescription) -> Result<(), Error> {
+    async fn describe_membership(&self, host: &mut HostDescription) -> Result<(), Error> {
         let agent = AgentClient::from_connection(self)?;
         let ready = async || match agent.overview().await {
             Ok(overview) if overview.status.ready => Ok(overview),
@@ -146,7 +149,7 @@ impl MemberAgent for Connection {
         };
         // If the agent is still not ready, continue: the preflight check reports what it is waiting
         // for.
-        let overview = START_RETRY
+        let overview = AGENT_START_RETRY
             .run(ready, |answer| answer.is_ok())
             .await
             .or_else(|answer| *answer)?;
@@ -191,7 +194,7 @@ impl MemberAgent for Connection {
     async fn forget_home(&self, service: &str) -> Result<(), Error> {
         let agent = AgentClient::from_connection(self)?;
         let forget = async || agent.forget_home(service).await.map(drop);
-        FORGET_RETRY
+        FORGET_HOME_RETRY
             .run(forget, |error| !error.is_not_found())
             .await
     }
@@ -200,7 +203,7 @@ impl MemberAgent for Connection {
         let history = AgentClient::from_connection(self)?
             .history(HISTORY_RETENTION, Some(service))
             .await?;
-        Ok(history.read()?.events.iter().any(|entry| {
+        Ok(history.deserialize()?.events.iter().any(|entry| {
             matches!(&entry.event.incident, Incident::Instance { id, status: Status::Alive, .. } if id == instance)
         }))
     }
@@ -218,21 +221,21 @@ impl MemberAgent for Connection {
         }
     }
 
-    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error> {
+    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<Waited, Error> {
         let agent = AgentClient::from_connection(self)?;
         agent
             .wait(id, WaitCondition::default(), timeout)
             .await?
-            .read()
+            .deserialize()
     }
 
     async fn begin_deploy(&self, project: &str, goal: DeployGoal) -> bool {
         let event = DeployEvent::Began(goal);
-        let noted = RESTART_RETRY
+        let noted = AGENT_RESTART_RETRY
             .run(
                 async || {
                     AgentClient::from_connection(self)?
-                        .note_deploy(project, &event)
+                        .record_deploy_event(project, &event)
                         .await
                 },
                 is_agent_unavailable,
@@ -251,7 +254,7 @@ impl MemberAgent for Connection {
     async fn report_deploy_event(&self, project: &str, event: DeployEvent) {
         let _ = async {
             AgentClient::from_connection(self)?
-                .note_deploy(project, &event)
+                .record_deploy_event(project, &event)
                 .await
         }
         .await;
@@ -260,18 +263,18 @@ impl MemberAgent for Connection {
     async fn report_commit(&self, project: &str, commit: Option<&str>) {
         let _ = async {
             AgentClient::from_connection(self)?
-                .note_commit(project, commit)
+                .record_legacy_deploy(project, commit)
                 .await
         }
         .await;
     }
 
-    async fn compare(&self, project: &str) -> Result<Vec<ServiceStatus>, Error> {
-        RESTART_RETRY
+    async fn compare_with_desired_state(&self, project: &str) -> Result<Vec<ServiceStatus>, Error> {
+        AGENT_RESTART_RETRY
             .run(
                 async || {
                     AgentClient::from_connection(self)?
-                        .compare(project, false)
+                        .fetch_deploy_status(project, false)
                         .await
                 },
                 is_agent_unavailable,

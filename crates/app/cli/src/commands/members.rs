@@ -15,7 +15,7 @@ use crate::{
     terminal::{
         output::Output,
         table::Table,
-        text::{age, short_fingerprints},
+        text::{format_age, short_fingerprints},
     },
 };
 
@@ -35,15 +35,15 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     if let Some(host) = &options.forget {
-        return forget(&agent, host, options, output).await;
+        return forget_dead_host(&agent, host, options, output).await;
     }
     let document = agent.hosts_response().await?;
-    let mut hosts = document.read()?;
+    let mut hosts = document.deserialize()?;
     // Ages are relative to the agent's clock, which wrote the times.
     let overview = agent.overview().await?;
     if options.json {
         output.json(&staleness::mark_if_stale(&document.text, &overview))?;
-        staleness::warn(&overview);
+        staleness::warn_if_stale(&overview);
         return Ok(Exit::Ok);
     }
     let failing = FailingTraffic::fetch_quickly(&agent).await;
@@ -54,24 +54,24 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     hosts
         .hosts
         .retain(|host| host.state != HostState::Left || !is_expelled(&host.name));
-    output.table(&table(&hosts.hosts, &overview.now, &failing))?;
+    output.table(&hosts_table(&hosts.hosts, &overview.now, &failing))?;
     for table in admission_tables(&admissions) {
         output.write("\n")?;
         output.table(&table)?;
     }
     failing.warn_if_incomplete();
-    staleness::warn(&overview);
+    staleness::warn_if_stale(&overview);
     Ok(Exit::Ok)
 }
 
-async fn forget(
+async fn forget_dead_host(
     agent: &AgentClient,
     host: &str,
     options: &Options,
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let document = agent.forget_host(host).await?;
-    let ForgottenHost { name, unconfirmed } = document.read()?;
+    let ForgottenHost { name, unconfirmed } = document.deserialize()?;
     if options.json {
         output.json(&document.text)?;
         return Ok(Exit::Ok);
@@ -93,7 +93,7 @@ async fn forget(
 fn last_heard_text(host: &Host, now: &str) -> String {
     match &host.last_heard {
         _ if host.own => "itself".to_owned(),
-        Some(time) => age(time, now),
+        Some(time) => format_age(time, now),
         // The host has no agent; other hosts announce its instances.
         None if host.state == HostState::Alive && host.address.is_none() => "never".to_owned(),
         None if host.state == HostState::Alive => "now".to_owned(),
@@ -117,7 +117,7 @@ fn locality_text(host: &Host) -> String {
 
 /// Formats the agent version without spaces. Adds the commit if other hosts run a different build
 /// with the same version number.
-fn version(host: &Host, all: &[Host]) -> String {
+fn version_cell(host: &Host, all: &[Host]) -> String {
     let (number, commit) = (&host.agent_version, &host.agent_commit);
     let mut namesakes = all.iter().filter(|other| other.agent_version == *number);
     if commit.is_empty() || namesakes.all(|other| other.agent_commit == *commit) {
@@ -126,7 +126,7 @@ fn version(host: &Host, all: &[Host]) -> String {
     format!("{number}+{commit}")
 }
 
-fn table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
+fn hosts_table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
     let troubles = Vec::from_iter(hosts.iter().map(|host| problem_cell(host, failing)));
     // Most clusters need none of these optional columns.
     let has_trouble = troubles.iter().any(|trouble| !trouble.is_empty());
@@ -135,13 +135,13 @@ fn table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
 
     let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
     headings.extend(has_places.then_some("PLACE"));
-    headings.extend(Counts::HEADINGS);
+    headings.extend(Counts::TABLE_HEADINGS);
     // Scripts read the columns before this one by their position.
     headings.push("VERSION");
     headings.extend(has_keys.then_some("FINGERPRINT"));
     headings.extend(has_trouble.then_some("TROUBLE"));
     let mut table = Table::new(headings);
-    table.prefer(&["HOST", "STATE", "ADDRESS", "VERSION"]);
+    table.prioritise_columns(&["HOST", "STATE", "ADDRESS", "VERSION"]);
     for (host, trouble) in hosts.iter().zip(troubles) {
         let mut cells = vec![
             host.name.clone(),
@@ -151,8 +151,8 @@ fn table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
             last_heard_text(host, now),
         ];
         cells.extend(has_places.then(|| locality_text(host)));
-        cells.extend(host.instances.cells());
-        cells.push(version(host, hosts));
+        cells.extend(host.instances.table_cells());
+        cells.push(version_cell(host, hosts));
         cells.extend(has_keys.then(|| short_fingerprints(from_ref(&host.fingerprint))));
         cells.extend(has_trouble.then_some(trouble));
         table.row(cells);
@@ -208,7 +208,7 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::api_client::scripted::{self, Script};
+    use crate::api_client::scripted::{self, ResponseScript};
 
     const HOSTS: &str = r#"{"version":7,"hosts":[
         {"name":"web-01","address":"10.0.0.1","own":true,"state":"alive","kind":"sidecar",
@@ -242,19 +242,19 @@ mod tests {
             agent_commit: commit.to_owned(),
             ..Host::default()
         });
-        let versions = hosts.each_ref().map(|host| version(host, &hosts));
+        let versions = hosts.each_ref().map(|host| version_cell(host, &hosts));
         assert_eq!(versions, ["0.4.0+aa", "0.4.0+bb", "0.4.0", "0.5.0"]);
     }
 
     #[tokio::test]
     async fn hosts_are_printed_as_a_table_or_as_json() {
-        let script = Script::default()
-            .v2("hosts", HOSTS)
-            .v2("overview", OVERVIEW)
-            .v2("traffic", TRAFFIC);
-        let (agent, _heads_rx) = scripted::agent(script).await;
+        let script = ResponseScript::default()
+            .with_v2_response("hosts", HOSTS)
+            .with_v2_response("overview", OVERVIEW)
+            .with_v2_response("traffic", TRAFFIC);
+        let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
         let mut options = Options {
-            connection: scripted::connection(&agent),
+            connection: scripted::connection_flags_for(&agent),
             forget: None,
             json: false,
         };

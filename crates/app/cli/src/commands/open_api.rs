@@ -17,17 +17,17 @@ use crate::{
 };
 
 /// Prints the warning for the agent of this host, if it applies.
-pub(super) async fn warn(agent: &AgentClient) {
+pub(super) async fn warn_if_api_is_public(agent: &AgentClient) {
     let overview = agent.overview().await.ok();
     if let Some((overview, settings)) = overview.zip(AgentSettings::fetch(agent).await)
-        && let Some(problem) = diagnose(&overview, &settings)
+        && let Some(problem) = public_api_warning(&overview, &settings)
     {
         print_message(&format!("warning: {problem}"));
     }
 }
 
 /// Returns the warning for the agent of this host, if it applies.
-pub(super) fn diagnose(overview: &Overview, settings: &AgentSettings) -> Option<Problem> {
+pub(super) fn public_api_warning(overview: &Overview, settings: &AgentSettings) -> Option<Problem> {
     // An older agent does not report `closed_to_public`, so check its setting too.
     let token_reads = settings
         .value("SIDECAR_API_TOKEN_READS")

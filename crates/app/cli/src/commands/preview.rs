@@ -12,7 +12,7 @@ use crate::{
 pub fn preview_lines(preview: &Preview, output: &Output) -> Vec<String> {
     let mut announced = Table::new(["SERVICE", "ID", "HOST", "MODE", "PORTS", "CHECK"]);
     for (service, check) in &preview.services {
-        let ports: Vec<String> = service.port_list().iter().map(port).collect();
+        let ports: Vec<String> = service.port_list().iter().map(format_port).collect();
         announced.row([
             &service.name,
             &service.id,
@@ -54,7 +54,7 @@ pub fn preview_lines(preview: &Preview, output: &Output) -> Vec<String> {
     lines
 }
 
-fn port(port: &Port) -> String {
+fn format_port(port: &Port) -> String {
     let address = format!("{}:{}/{}", port.ip, port.port, port.kind);
     match port.service_port {
         0 => address,

@@ -25,7 +25,7 @@ pub(super) fn split_project_name(service: &ServiceSummary) -> Option<(&str, &str
 
 /// Returns the names of the services that the argument `word` selects. It is tried as a full
 /// service name first, then as a project name, and then as a Compose service name.
-pub(super) fn select<'a>(word: &str, services: &'a [ServiceSummary]) -> Vec<&'a str> {
+pub(super) fn select_services<'a>(word: &str, services: &'a [ServiceSummary]) -> Vec<&'a str> {
     let project = word.strip_suffix('/').unwrap_or(word);
     let rules: [&dyn Fn(&ServiceSummary) -> bool; 3] = [
         &|service| service.name == word,
@@ -133,7 +133,11 @@ mod tests {
             ("grafana", ""),
             ("loki", ""),
         ] {
-            assert_eq!(select(word, &services()).join(" "), expected, "{word}");
+            assert_eq!(
+                select_services(word, &services()).join(" "),
+                expected,
+                "{word}"
+            );
         }
     }
 

@@ -6,10 +6,10 @@ use clap::Args;
 use compose::options::DeployOptions;
 use sys::text::values::parse_duration;
 
-use super::drain::duration_up_to;
+use super::drain::parse_duration_up_to;
 
 /// Maximum value of the duration flags.
-const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
+const DURATION_FLAG_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Options of a deploy.
 #[derive(Debug, Args)]
@@ -36,17 +36,17 @@ pub(super) struct ReleaseOptions {
     #[arg(long)]
     pub(super) remove_orphans: bool,
     /// Time for a new container to become healthy; default: 60s, or as long as its health check needs.
-    #[arg(long, value_name = "DURATION", value_parser = |text: &str| duration_up_to(DURATION_MAX, text))]
+    #[arg(long, value_name = "DURATION", value_parser = |text: &str| parse_duration_up_to(DURATION_FLAG_MAX, text))]
     pub(super) timeout: Option<Duration>,
     /// Time that a new container must stay healthy; default: 5s, or its update_config.monitor.
-    #[arg(long, value_name = "DURATION", value_parser = watch_time)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_watch_duration)]
     pub(super) watch: Option<Duration>,
 }
 
-fn watch_time(text: &str) -> Result<Duration, String> {
+fn parse_watch_duration(text: &str) -> Result<Duration, String> {
     match parse_duration(text) {
         Some(Duration::ZERO) => Ok(Duration::ZERO),
-        _ => duration_up_to(DURATION_MAX, text),
+        _ => parse_duration_up_to(DURATION_FLAG_MAX, text),
     }
 }
 

@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 use problem::{Code, Error, Exit, shell_quote};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use sys::text::suggest::similar;
+use sys::text::suggest::similar_names;
 
 use super::{projects, traffic::FailingTraffic};
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
     terminal::{
         output::{Output, print_message},
         table::Table,
-        text::age,
+        text::format_age,
     },
 };
 
@@ -81,7 +81,7 @@ impl Status {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    show(
+    print_listing(
         &AgentClient::from_connection(&options.connection)?,
         options,
         output,
@@ -89,7 +89,11 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     .await
 }
 
-async fn show(agent: &AgentClient, options: &Options, output: &mut Output) -> Result<Exit, Error> {
+async fn print_listing(
+    agent: &AgentClient,
+    options: &Options,
+    output: &mut Output,
+) -> Result<Exit, Error> {
     // The lists are complete without the overview.
     let overview = agent
         .overview()
@@ -98,51 +102,53 @@ async fn show(agent: &AgentClient, options: &Options, output: &mut Output) -> Re
             Exit::No => Ok(Overview::default()),
             _ => Err(failure),
         })?;
-    let mut listing = Listing {
+    let mut listing = ListingPrinter {
         agent,
         options,
         overview: &overview,
         output,
     };
     let outcome = listing.show().await;
-    staleness::warn(&overview);
+    staleness::warn_if_stale(&overview);
     outcome.map(|()| Exit::Ok)
 }
 
-struct Listing<'a> {
+struct ListingPrinter<'a> {
     agent: &'a AgentClient,
     options: &'a Options,
     overview: &'a Overview,
     output: &'a mut Output,
 }
 
-impl Listing<'_> {
+impl ListingPrinter<'_> {
     async fn show(&mut self) -> Result<(), Error> {
         let options = self.options;
         let has_filter = options.host.is_some() || options.status.is_some();
         if (has_filter || options.name.is_some())
-            && self.instances(options.name.as_deref(), None).await?
+            && self.print_instances(options.name.as_deref(), None).await?
         {
             return Ok(());
         }
         let document = self.agent.services_response().await?;
-        let Services { services, .. } = document.read()?;
+        let Services { services, .. } = document.deserialize()?;
         let Some(word) = &options.name else {
             return match has_filter {
                 true => Err(no_match_error(options, &services)),
-                false => self.services(&document, &services, None).await,
+                false => self.print_services(&document, &services, None).await,
             };
         };
-        let names = projects::select(word, &services);
+        let names = projects::select_services(word, &services);
         let is_project = |name: &&str| {
             name.strip_prefix(word.trim_end_matches('/'))
                 .is_some_and(|rest| rest.starts_with('/'))
         };
         if !has_filter && names.first().is_some_and(is_project) {
-            return self.services(&document, &services, Some(&names)).await;
+            return self
+                .print_services(&document, &services, Some(&names))
+                .await;
         }
         let is_asked = names.is_empty() || names == [word];
-        match !is_asked && self.instances(None, Some(&names)).await? {
+        match !is_asked && self.print_instances(None, Some(&names)).await? {
             true => Ok(()),
             false => Err(no_match_error(options, &services)),
         }
@@ -150,7 +156,7 @@ impl Listing<'_> {
 
     /// Prints the instances of a `service`, or of those with these `names`. Returns whether there
     /// are any.
-    async fn instances(
+    async fn print_instances(
         &mut self,
         service: Option<&str>,
         names: Option<&[&str]>,
@@ -161,8 +167,8 @@ impl Listing<'_> {
             host: host.as_deref(),
             status: status.map(Status::api_status),
         };
-        let document = agent.instances_with(filter).await?;
-        let Instances { instances: all, .. } = document.read()?;
+        let document = agent.filtered_instances(filter).await?;
+        let Instances { instances: all, .. } = document.deserialize()?;
         let is_wanted = |instance: &Instance| {
             status.is_none_or(|status| status.includes(instance))
                 && names.is_none_or(|names| names.contains(&&*instance.name))
@@ -173,7 +179,7 @@ impl Listing<'_> {
             return Ok(false);
         }
         if self.options.json {
-            self.json(
+            self.print_filtered_json(
                 &document,
                 "instances",
                 &Vec::from_iter(all.iter().map(is_wanted)),
@@ -190,11 +196,11 @@ impl Listing<'_> {
             .await?;
         } else {
             let (mut failures, failing) = tokio::join!(
-                agent.failures(&listed),
+                agent.fetch_check_failures(&listed),
                 FailingTraffic::fetch_quickly(agent)
             );
-            failures.extend(second_copies(agent, &listed).await?);
-            let table = instances(
+            failures.extend(non_home_copy_reasons(agent, &listed).await?);
+            let table = instances_table(
                 &listed,
                 &self.overview.now,
                 &failures,
@@ -208,7 +214,7 @@ impl Listing<'_> {
     }
 
     /// Prints the services, or those with these `names`.
-    async fn services(
+    async fn print_services(
         &mut self,
         document: &JsonResponse<Services>,
         all: &[ServiceSummary],
@@ -217,7 +223,7 @@ impl Listing<'_> {
         let is_wanted =
             |service: &ServiceSummary| names.is_none_or(|names| names.contains(&&*service.name));
         if self.options.json {
-            return self.json(
+            return self.print_filtered_json(
                 document,
                 "services",
                 &Vec::from_iter(all.iter().map(is_wanted)),
@@ -232,18 +238,19 @@ impl Listing<'_> {
                     status: Some(InstanceStatus::Unhealthy),
                     ..InstanceFilter::default()
                 };
-                let document = agent.instances_with(filter).await?.read()?;
+                let document = agent.filtered_instances(filter).await?.deserialize()?;
                 unhealthy = document.instances;
             }
             Ok::<_, Error>(
-                failed_checks(agent, self.overview, listed.iter().copied(), &unhealthy).await,
+                describe_failed_checks(agent, self.overview, listed.iter().copied(), &unhealthy)
+                    .await,
             )
         };
         let (checks, failing) = tokio::join!(checks, FailingTraffic::fetch_quickly(agent));
-        let down = failing.down(all);
+        let down = failing.down_services(all);
         let count = listed.len();
         listed.retain(|service| {
-            self.options.all || !service.instances.are_removed() || down.contains(&service.name)
+            self.options.all || !service.instances.are_all_removed() || down.contains(&service.name)
         });
         if listed.is_empty() && names.is_some() {
             return self.print_gone_count(count);
@@ -252,7 +259,7 @@ impl Listing<'_> {
             .table(&services_table(&listed, &down, &checks?, &failing))?;
         for name in down.iter().filter(|_| names.is_none()) {
             if all.iter().all(|service| service.name != *name) {
-                print_message(&format!("{name} is down: {}", Cause::UNLISTED));
+                print_message(&format!("{name} is down: {}", Cause::NO_INSTANCE_TEXT));
             }
         }
         warn_missing_services(agent, &listed).await;
@@ -267,7 +274,7 @@ impl Listing<'_> {
 
     /// Prints a JSON response, keeping only the `wanted` items of the array `list`. Unknown keys of
     /// a later version are preserved.
-    fn json(
+    fn print_filtered_json(
         &mut self,
         document: &JsonResponse<impl DeserializeOwned>,
         list: &str,
@@ -275,7 +282,7 @@ impl Listing<'_> {
     ) -> Result<(), Error> {
         let mut text = document.text.clone();
         if wanted.contains(&false) {
-            let (mut value, mut wanted): (Value, _) = (document.read_as()?, wanted.iter());
+            let (mut value, mut wanted): (Value, _) = (document.deserialize_as()?, wanted.iter());
             if let Some(Value::Array(items)) = value.get_mut(list) {
                 items.retain(|_| wanted.next() == Some(&true));
             }
@@ -312,7 +319,7 @@ async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Res
     for service in services.iter().filter(|service| service.is_down()) {
         let name = &service.name;
         if instances.iter().any(|instance| instance.name == *name) {
-            let causes = causes(service, None, &FailingTraffic::default());
+            let causes = format_causes(service, None, &FailingTraffic::default());
             print_message(&format!(
                 "{name} is down: {causes}; run `sidecar explain {}`",
                 shell_quote(name)
@@ -324,7 +331,7 @@ async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Res
 
 /// Returns a reason for each instance that gets no traffic because it is not on its service's home
 /// (the host that holds the data).
-async fn second_copies(
+async fn non_home_copy_reasons(
     agent: &AgentClient,
     instances: &[&Instance],
 ) -> Result<CheckFailures, Error> {
@@ -350,7 +357,7 @@ async fn second_copies(
 
 /// Returns the description of one failed health check per service, by name. Only a few are fetched,
 /// so services that are down come first.
-pub(super) async fn failed_checks<'a>(
+pub(super) async fn describe_failed_checks<'a>(
     agent: &AgentClient,
     overview: &Overview,
     services: impl Iterator<Item = &'a ServiceSummary>,
@@ -363,7 +370,7 @@ pub(super) async fn failed_checks<'a>(
         let unhealthy = instances.iter().filter(|instance| instance.is_unhealthy());
         first.extend(unhealthy.filter(|instance| names.remove(&*instance.name)));
     }
-    let mut failures = agent.failures(&first).await;
+    let mut failures = agent.fetch_check_failures(&first).await;
     let of_service = first.into_iter().filter_map(|instance| {
         let (host, id) = (&instance.hostname, &instance.id);
         let mut failure = failures.remove(&(host.clone(), id.clone()))?;
@@ -386,20 +393,20 @@ fn no_match_error(options: &Options, services: &[ServiceSummary]) -> Error {
         Status::Tombstone => " that are Gone or Down".to_owned(),
         _ => format!(" that are {status:?}"),
     }));
-    let unknown = name.filter(|name| projects::select(name, services).is_empty());
-    text.extend(unknown.map(|name| format!("; {}", suggestion(name, services))));
+    let unknown = name.filter(|name| projects::select_services(name, services).is_empty());
+    text.extend(unknown.map(|name| format!("; {}", unknown_name_hint(name, services))));
     Error::msg(text)
 }
 
 /// Returns the remedy for a name that selects no service.
-pub(super) fn suggestion(name: &str, services: &[ServiceSummary]) -> String {
+pub(super) fn unknown_name_hint(name: &str, services: &[ServiceSummary]) -> String {
     let mut names = Vec::from_iter(services.iter().map(|service| service.name.as_str()));
     names.extend(
         services
             .iter()
             .filter_map(|service| Some(projects::split_project_name(service)?.0)),
     );
-    match similar(name, &names).as_slice() {
+    match similar_names(name, &names).as_slice() {
         [] => format!("run `sidecar explain {}` for details", shell_quote(name)),
         similar => format!("did you mean {}?", similar.join(" or ")),
     }
@@ -412,15 +419,15 @@ fn services_table(
     checks: &HashMap<String, String>,
     failing: &FailingTraffic,
 ) -> Table {
-    let headings = ["SERVICE"].into_iter().chain(Counts::HEADINGS);
+    let headings = ["SERVICE"].into_iter().chain(Counts::TABLE_HEADINGS);
     let mut table = Table::new(headings.chain(["HOSTS", "PORTS", "MODE", "REASON"]));
     for service in services {
-        let counts = service.instances.cells();
+        let counts = service.instances.table_cells();
         let ports = service
             .service_ports
             .union(&service.named_ports)
             .map(u16::to_string);
-        let causes = causes(service, checks.get(&service.name), failing);
+        let causes = format_causes(service, checks.get(&service.name), failing);
         let causes = match causes.is_empty() {
             true => projects::missing_http_note(service).unwrap_or_default(),
             false => causes,
@@ -442,7 +449,7 @@ fn services_table(
 
 /// Returns why a service is down or degraded, or that its calls fail. `check` describes a failed
 /// health check.
-pub(super) fn causes(
+pub(super) fn format_causes(
     service: &ServiceSummary,
     check: Option<&String>,
     failing: &FailingTraffic,
@@ -457,13 +464,13 @@ pub(super) fn causes(
     let mut causes: Vec<String> = service.causes().into_iter().map(with_evidence).collect();
     match failing.describe_service(&service.name) {
         Some(calls) if has_healthy => causes.insert(0, calls),
-        Some(_) if causes.is_empty() => causes.push(Cause::STOPPED.to_owned()),
+        Some(_) if causes.is_empty() => causes.push(Cause::STOPPED_TEXT.to_owned()),
         _ => {}
     }
     causes.join("; ")
 }
 
-fn instances(
+fn instances_table(
     matching: &[&Instance],
     now: &str,
     failures: &CheckFailures,
@@ -485,9 +492,11 @@ fn instances(
             instance.hostname.clone(),
             instance.id.clone(),
             instance.version.clone(),
-            output.status(&instance.status, instance.down).to_owned(),
-            age(&instance.created, now),
-            ports(&instance.ports),
+            output
+                .status_text(&instance.status, instance.down)
+                .to_owned(),
+            format_age(&instance.created, now),
+            format_ports(&instance.ports),
             reason
                 .or_else(|| instance.backup.then(|| "backup".to_owned()))
                 .unwrap_or_default(),
@@ -499,7 +508,7 @@ fn instances(
 /// Formats ports such as `10080→10.0.0.1:8300/tcp`: the service port, if there is one, and the
 /// instance's address. The marker for a private port is added without a space, because spaces
 /// separate the ports.
-fn ports(ports: &[Port]) -> String {
+fn format_ports(ports: &[Port]) -> String {
     let ports = ports.iter().map(|port| {
         let claim = match port.service_port {
             0 => String::new(),

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use ::traffic::WINDOWS;
+use ::traffic::SUMMARY_WINDOWS;
 use api::schema::{ServiceTraffic, Services, TrafficSummary, Unit, encode};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
 use problem::{Error, Exit};
@@ -11,11 +11,11 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     projects,
-    services::suggestion,
+    services::unknown_name_hint,
     traffic::{
         self,
         coverage::{self, StatsKind},
-        percent,
+        format_percent,
     },
 };
 use crate::{
@@ -30,10 +30,10 @@ use crate::{
 };
 
 /// Delay after a failed request, and the minimum delay after a successful one.
-const RETRY: Duration = Duration::from_secs(1);
+const REQUEST_DELAY_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of projects with a hint, to leave the screen for the table.
-const HINTS_MAX: usize = 2;
-const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+const PROJECT_HINTS_MAX: usize = 2;
+const SPARKLINE_BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -42,7 +42,7 @@ pub struct Options {
     #[arg(value_name = "PROJECT|NAME")]
     name: Option<String>,
     /// Time window. In a terminal, press w to change it.
-    #[arg(long, default_value = "1m", value_parser = PossibleValuesParser::new(WINDOWS.map(|(name, _)| name)))]
+    #[arg(long, default_value = "1m", value_parser = PossibleValuesParser::new(SUMMARY_WINDOWS.map(|(name, _)| name)))]
     window: String,
     /// Column to sort by. In a terminal, press s to change it.
     #[arg(long, value_name = "COLUMN", default_value = "rate")]
@@ -82,11 +82,11 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let name = options.name.as_deref();
     if options.json && name.is_none() {
         let document = agent.traffic_response(&options.window, None).await?;
-        document.read()?;
+        document.deserialize()?;
         output.json(&document.text)?;
         return Ok(Exit::Ok);
     }
-    let first = sample(&agent, &options.window, name).await?;
+    let first = fetch_sample(&agent, &options.window, name).await?;
     if let Some((name, remedy)) = name.zip(first.unknown.as_ref()) {
         return Err(Error::msg(format!(
             "no project or service has the name {name:?}; {remedy}"
@@ -95,22 +95,28 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     if options.json {
         output.json(&encode(&first.summary))?;
     } else if let Some(screen) = Screen::open() {
-        follow(&agent, options, first, screen).await?;
+        run_live_view(&agent, options, first, screen).await?;
     } else {
-        output.table(&table(&first.summary, options.sort))?;
-        notes(&first).iter().for_each(|note| print_message(note));
+        output.table(&traffic_table(&first.summary, options.sort))?;
+        failure_and_gap_notes(&first)
+            .iter()
+            .for_each(|note| print_message(note));
     }
     Ok(Exit::Ok)
 }
 
-async fn sample(agent: &AgentClient, window: &str, name: Option<&str>) -> Result<Sample, Error> {
+async fn fetch_sample(
+    agent: &AgentClient,
+    window: &str,
+    name: Option<&str>,
+) -> Result<Sample, Error> {
     let mut summary = agent.traffic(window, None).await?;
     let Services { services, .. } = agent.services().await?;
-    let mut down = traffic::down(&services, &summary.services);
+    let mut down = traffic::down_service_names(&services, &summary.services);
     let mut unknown = None;
     if let Some(name) = name {
         let selected = Vec::from_iter(
-            projects::select(name, &services)
+            projects::select_services(name, &services)
                 .into_iter()
                 .map(str::to_owned),
         );
@@ -118,7 +124,7 @@ async fn sample(agent: &AgentClient, window: &str, name: Option<&str>) -> Result
             .services
             .retain(|figures| figures.name == name || selected.contains(&figures.name));
         unknown = (selected.is_empty() && summary.services.is_empty())
-            .then(|| suggestion(name, &services));
+            .then(|| unknown_name_hint(name, &services));
         down.retain(|down| down == name || selected.contains(down));
     }
     let has_row = |name: &str| summary.services.iter().any(|figures| figures.name == name);
@@ -128,7 +134,7 @@ async fn sample(agent: &AgentClient, window: &str, name: Option<&str>) -> Result
         hints: Vec::from_iter(
             hints
                 .iter()
-                .take(HINTS_MAX)
+                .take(PROJECT_HINTS_MAX)
                 .map(|hint| printable_message(&hint.to_string())),
         ),
         summary,
@@ -136,14 +142,14 @@ async fn sample(agent: &AgentClient, window: &str, name: Option<&str>) -> Result
     })
 }
 
-async fn sample_at(
+async fn fetch_sample_at(
     agent: &AgentClient,
     window: &str,
     name: Option<&str>,
     at: Instant,
 ) -> Result<Sample, Error> {
     sleep_until(at).await;
-    sample(agent, window, name).await
+    fetch_sample(agent, window, name).await
 }
 
 /// Returns the time at which the agent will have new statistics.
@@ -151,12 +157,12 @@ fn next_refresh(latest: &Result<Sample, Error>) -> Instant {
     let millis = latest
         .as_ref()
         .map_or(0, |sample| sample.summary.refresh_ms);
-    Instant::now() + RETRY.max(Duration::from_millis(millis))
+    Instant::now() + REQUEST_DELAY_MIN.max(Duration::from_millis(millis))
 }
 
 /// Shows each new sample until the user quits. While the agent is unreachable, shows the error
 /// instead of old statistics.
-async fn follow(
+async fn run_live_view(
     agent: &AgentClient,
     options: &Options,
     first: Sample,
@@ -164,10 +170,10 @@ async fn follow(
 ) -> Result<(), Error> {
     let (mut window, mut sort, mut latest) = (&*options.window, options.sort, Ok(first));
     let name = options.name.as_deref();
-    let mut next = Box::pin(sample_at(agent, window, name, next_refresh(&latest)));
+    let mut next = Box::pin(fetch_sample_at(agent, window, name, next_refresh(&latest)));
     loop {
         screen.draw(|width| match &latest {
-            Ok(sample) => frame(sample, sort, width),
+            Ok(sample) => build_frame(sample, sort, width),
             Err(failure) => Frame {
                 head: vec![printable_message(&format!("{failure}; trying again"))],
                 rows: Vec::new(),
@@ -176,14 +182,14 @@ async fn follow(
         tokio::select! {
             received = &mut next => {
                 latest = received;
-                next = Box::pin(sample_at(agent, window, name, next_refresh(&latest)));
+                next = Box::pin(fetch_sample_at(agent, window, name, next_refresh(&latest)));
             }
-            input = screen.input() => match input {
+            input = screen.next_input() => match input {
                 Input::End | Input::Letter(b'q') => return Ok(()),
                 Input::Letter(b's') => sort = next_in_cycle(Column::value_variants(), sort),
                 Input::Letter(b'w') => {
-                    window = next_in_cycle(&WINDOWS.map(|(name, _)| name), window);
-                    next = Box::pin(sample_at(agent, window, name, Instant::now()));
+                    window = next_in_cycle(&SUMMARY_WINDOWS.map(|(name, _)| name), window);
+                    next = Box::pin(fetch_sample_at(agent, window, name, Instant::now()));
                 }
                 Input::Letter(_) | Input::Redraw => {}
             },
@@ -197,9 +203,9 @@ fn next_in_cycle<T: Copy + PartialEq>(choices: &[T], current: T) -> T {
     choices[position.map_or(0, |index| (index + 1) % choices.len())]
 }
 
-fn frame(sample: &Sample, sort: Column, width: usize) -> Frame {
+fn build_frame(sample: &Sample, sort: Column, width: usize) -> Frame {
     let summary = &sample.summary;
-    let mut windows = WINDOWS.iter();
+    let mut windows = SUMMARY_WINDOWS.iter();
     let window = windows.find(|(_, seconds)| *seconds == summary.window_seconds);
     let hosts = summary.hosts.iter();
     let heading = format!(
@@ -209,20 +215,25 @@ fn frame(sample: &Sample, sort: Column, width: usize) -> Frame {
         pluralize(summary.hosts.len(), "host"),
         format!("{sort:?}").to_lowercase(),
     );
-    let mut head = [vec![heading], notes(sample), vec![String::new()]].concat();
+    let mut head = [
+        vec![heading],
+        failure_and_gap_notes(sample),
+        vec![String::new()],
+    ]
+    .concat();
     if summary.services.is_empty() {
-        head.push(coverage::no_calls(summary));
+        head.push(coverage::no_calls_message(summary));
         let rows = Vec::new();
         return Frame { head, rows };
     }
-    let mut rows = table(summary, sort).lines_by_row(width);
+    let mut rows = traffic_table(summary, sort).lines_by_row(width);
     head.extend(rows.remove(0));
     Frame { head, rows }
 }
 
 /// Returns the notes to show with the table. They name the failing services, whose rows may be off
 /// screen, and then say which statistics are missing.
-fn notes(
+fn failure_and_gap_notes(
     Sample {
         summary,
         down,
@@ -239,7 +250,7 @@ fn notes(
     for service in &summary.services {
         let name = &service.name;
         if service.failing {
-            failing.push(format!("{name} ({})", percent(service.error_share)));
+            failing.push(format!("{name} ({})", format_percent(service.error_share)));
         }
         if service.waiting > 0 {
             waiting.push(format!("{name} ({})", service.waiting));
@@ -257,7 +268,7 @@ fn notes(
             abbreviated_list(&waiting)
         ));
     }
-    notes.extend(coverage::gaps(summary, StatsKind::Latency));
+    notes.extend(coverage::coverage_gap_notes(summary, StatsKind::Latency));
     notes.extend_from_slice(hints);
     for (gap, names) in names_by_gap {
         let (names, gap) = (abbreviated_list(&names), printable(gap));
@@ -266,7 +277,7 @@ fn notes(
     notes
 }
 
-fn table(summary: &TrafficSummary, sort: Column) -> Table {
+fn traffic_table(summary: &TrafficSummary, sort: Column) -> Table {
     let key = |service: &ServiceTraffic| match sort {
         Column::Service => None,
         Column::Rate => Some(service.per_second),
@@ -287,7 +298,7 @@ fn table(summary: &TrafficSummary, sort: Column) -> Table {
             Unit::Connections => " conn/s",
         };
         let cell = |value: Option<f64>, unit| value.map(|value| format_number(value) + unit);
-        let mut errors = percent(service.error_share);
+        let mut errors = format_percent(service.error_share);
         if !errors.is_empty() && !service.unseen_errors.is_empty() {
             errors.push('*');
         }
@@ -309,7 +320,7 @@ fn table(summary: &TrafficSummary, sort: Column) -> Table {
 fn sparkline(rates: &[f64]) -> String {
     let sums = Vec::from_iter(rates.chunks(2).map(|pair| pair.iter().sum::<f64>()));
     let highest = sums.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
-    let bar = |sum: &f64| BARS[(sum / highest * 7.0).ceil() as usize];
+    let bar = |sum: &f64| SPARKLINE_BARS[(sum / highest * 7.0).ceil() as usize];
     sums.iter().map(bar).collect()
 }
 
@@ -318,7 +329,7 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::api_client::scripted::{self, Script};
+    use crate::api_client::scripted::{self, ResponseScript};
 
     #[tokio::test]
     async fn services_are_down_as_the_agent_reports() {
@@ -338,9 +349,13 @@ mod tests {
         let traffic = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":60,"refresh_ms":2000,"curve_step_seconds":20,
             "hosts":[],"services":[{"name":"called","down":true},{"name":"plain"},{"name":"sick","down":true}]}"#;
         let services = format!(r#"{{"services":[{}]}}"#, services.join(","));
-        let script = Script::default().v2("traffic", traffic);
-        let (agent, _heads_rx) = scripted::agent(script.v2("services", &services)).await;
-        assert_eq!(sample(&agent, "1m", None).await.unwrap().down, expected);
+        let script = ResponseScript::default().with_v2_response("traffic", traffic);
+        let (agent, _heads_rx) =
+            scripted::start_mock_agent(script.with_v2_response("services", &services)).await;
+        assert_eq!(
+            fetch_sample(&agent, "1m", None).await.unwrap().down,
+            expected
+        );
     }
 
     #[test]
@@ -359,7 +374,7 @@ mod tests {
             hints: Vec::new(),
             unknown: None,
         };
-        let Frame { head, rows } = frame(&sample, Column::P99, 80);
+        let Frame { head, rows } = build_frame(&sample, Column::P99, 80);
         expect![[r#"
             last 1m on 1 of 2 hosts, by p99   w: window  s: sort  q: quit
             down: mail
@@ -375,7 +390,8 @@ mod tests {
             db         <0.01 conn/s  0 %*    -        -        8     ▁▁"#]]
         .assert_eq(&[head, rows.concat()].concat().join("\n"));
         let columns = Column::value_variants().iter();
-        let first = |sort: &Column| table(&sample.summary, *sort).lines(80)[1][..2].to_owned();
+        let first =
+            |sort: &Column| traffic_table(&sample.summary, *sort).lines(80)[1][..2].to_owned();
         let expected = ["db", "sh", "sh", "we", "we", "db"];
         assert_eq!(Vec::from_iter(columns.map(first)), expected);
     }

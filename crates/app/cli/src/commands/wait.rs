@@ -10,7 +10,7 @@ use sys::text::values::format_duration;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    drain::{duration_up_to, note_sticky_sessions},
+    drain::{note_sticky_sessions, parse_duration_up_to},
     projects,
 };
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
         agent::AgentClient,
         queries::WaitCondition,
         retry::RetryPolicy,
-        subject::{ONLY_LOCAL_NAMES, Subject},
+        subject::{LOCAL_NAMES_HINT, ResolvedArgument},
     },
     terminal::{
         output::{Colour, Output, print_message},
@@ -28,9 +28,9 @@ use crate::{
 };
 
 /// Longest wait, as in the API.
-const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Interval between lookups of a container that does not exist yet.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+const CONTAINER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// Retry policy for an agent that has just been started, for example by the previous line of a
 /// script.
 const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
@@ -54,7 +54,7 @@ pub struct Options {
     #[arg(long)]
     gone: bool,
     /// Wait at most this long, up to 1h.
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = |text: &str| duration_up_to(TIMEOUT_MAX, text))]
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = |text: &str| parse_duration_up_to(WAIT_TIMEOUT_MAX, text))]
     timeout: Duration,
     #[command(flatten)]
     connection: Connection,
@@ -66,9 +66,9 @@ pub struct Options {
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
     await_agent(&agent, options.timeout).await?;
-    let subject = Subject::resolve(&agent, &options.subject).await;
+    let subject = ResolvedArgument::resolve(&agent, &options.subject).await;
     let until = Instant::now() + options.timeout;
-    let removed = subject.removed().filter(|_| options.gone);
+    let removed = subject.removed_container().filter(|_| options.gone);
     let selector = removed.map_or_else(|| subject.selector(), |container| &container.id);
     if subject.is_unknown_name() && removed.is_none() {
         suggest_full_names(&agent, &options.subject).await;
@@ -79,14 +79,14 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             agent.wait(&id, options.condition(), until.saturating_duration_since(Instant::now())).await
         }
     }?;
-    let waited = document.read()?;
-    if let Some(notice) = options.notice(&subject, &waited) {
+    let waited = document.deserialize()?;
+    if let Some(notice) = options.ambiguity_notice(&subject, &waited) {
         print_message(&notice);
     }
     if options.json {
         output.json(&document.text)?;
     } else {
-        output.lines(&options.lines(&waited, output))?;
+        output.lines(&options.outcome_lines(&waited, output))?;
     }
     for WaitedInstance { instance, .. } in &waited.instances {
         if options.gone && instance.is_draining() {
@@ -122,7 +122,7 @@ async fn suggest_full_names(agent: &AgentClient, word: &str) {
     let Ok(Services { services, .. }) = agent.services().await else {
         return;
     };
-    let mut names = projects::select(word, &services);
+    let mut names = projects::select_services(word, &services);
     names.retain(|name| *name != word);
     if !names.is_empty() {
         let names = abbreviated_list(&Vec::from_iter(names.into_iter().map(str::to_owned)));
@@ -136,8 +136,8 @@ async fn suggest_full_names(agent: &AgentClient, word: &str) {
 /// its image.
 async fn await_container(agent: &AgentClient, name: &str) -> String {
     loop {
-        sleep(SEARCH_INTERVAL).await;
-        if let Some(container) = Subject::look_up(agent, name).await.container() {
+        sleep(CONTAINER_LOOKUP_INTERVAL).await;
+        if let Some(container) = ResolvedArgument::look_up(agent, name).await.container() {
             return container.id.clone();
         }
     }
@@ -154,9 +154,9 @@ impl Options {
 
     /// Returns a message if the argument also names a container that the result does not cover, in
     /// case the user meant that container.
-    fn notice(&self, subject: &Subject<'_>, waited: &Waited) -> Option<String> {
+    fn ambiguity_notice(&self, subject: &ResolvedArgument<'_>, waited: &Waited) -> Option<String> {
         if waited.instances.is_empty() && subject.is_unknown_name() {
-            return Some(ONLY_LOCAL_NAMES.to_owned());
+            return Some(LOCAL_NAMES_HINT.to_owned());
         }
         let (name, container) = (&self.subject, subject.container_with_name()?);
         let mut instances = waited.instances.iter().map(|waited| &waited.instance);
@@ -175,7 +175,7 @@ impl Options {
         })
     }
 
-    fn lines(&self, waited: &Waited, output: &Output) -> Vec<String> {
+    fn outcome_lines(&self, waited: &Waited, output: &Output) -> Vec<String> {
         // The instances as users name them: `orders 1.4.2`.
         let mut subject = self.subject.clone();
         subject.extend(self.version.iter().map(|version| format!(" {version}")));
@@ -203,7 +203,7 @@ impl Options {
                     _ => format!("{subject}: {wanted} within {timeout}"),
                 };
                 lines.push(output.paint(Colour::Red, &text));
-                lines.extend(waited.instances.iter().map(line));
+                lines.extend(waited.instances.iter().map(instance_line));
             }
         }
         let (routed, not_routed) = if self.gone {
@@ -216,13 +216,13 @@ impl Options {
         let hosts = waited.hosts.iter();
         let hosts =
             hosts.map(|host| format!("{} after {}", host.name, format_millis(host.after_ms)));
-        lines.extend(output.hosts(Colour::Green, routed, &Vec::from_iter(hosts)));
-        lines.extend(output.hosts(Colour::Red, not_routed, &waited.unconfirmed));
+        lines.extend(output.format_host_list(Colour::Green, routed, &Vec::from_iter(hosts)));
+        lines.extend(output.format_host_list(Colour::Red, not_routed, &waited.unconfirmed));
         let mut instances = waited.instances.iter().map(|waited| &waited.instance);
         if !self.gone && !waited.unconfirmed.is_empty() && instances.any(Instance::lacks_tunnel) {
             lines.push("without a gossip key there is no tunnel to an unpublished port: see `sidecar join-token`".to_owned());
         }
-        lines.extend(output.hosts(Colour::Yellow, "cannot confirm:", &waited.not_asked));
+        lines.extend(output.format_host_list(Colour::Yellow, "cannot confirm:", &waited.not_asked));
         lines
     }
 }
@@ -233,7 +233,7 @@ fn name_and_role(waited: &WaitedInstance) -> String {
     format!("{id} on {host}{role}")
 }
 
-fn line(waited: &WaitedInstance) -> String {
+fn instance_line(waited: &WaitedInstance) -> String {
     let (id, host) = (&waited.instance.id, &waited.instance.hostname);
     let mut line = format!("  {id} on {host} is {}", waited.instance.display_status());
     line.extend(waited.reason.iter().map(|reason| format!(": {reason}")));
@@ -246,7 +246,7 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::api_client::scripted::{self, Script};
+    use crate::api_client::scripted::{self, ResponseScript};
 
     #[derive(Parser)]
     struct Line {
@@ -266,7 +266,8 @@ mod tests {
                 {{"id":"aaaa2222","name":"web","hostname":"web-02","status":"Unhealthy",
                   "reason":"status 503: busy\u001b[2J"}}],{rest}}}"#
         );
-        let (agent, mut heads_rx) = scripted::agent(Script::json(&document)).await;
+        let (agent, mut heads_rx) =
+            scripted::start_mock_agent(ResponseScript::json(&document)).await;
         let mut options = options(arguments);
         options.connection.addr = Some(agent.endpoint.address.to_string());
         let mut output = Output::buffer();
@@ -313,7 +314,7 @@ mod tests {
 
     #[test]
     fn timeouts_are_limited() {
-        assert_eq!(options("web --timeout 1h").timeout, TIMEOUT_MAX);
+        assert_eq!(options("web --timeout 1h").timeout, WAIT_TIMEOUT_MAX);
         for timeout in ["2h", "soon"] {
             assert!(Line::try_parse_from(["wait", "web", "--timeout", timeout]).is_err());
         }

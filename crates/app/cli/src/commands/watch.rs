@@ -16,14 +16,14 @@ use crate::{
         events::{Event, Subscription},
     },
     terminal::{
-        output::{Colour, Notices, Output, print_message, stdout_closed},
+        output::{Colour, Output, RecurringMessages, print_message, stdout_closed},
         text::{format_millis, format_timestamp_millis, printable},
         wrap::display_width,
     },
 };
 
 /// First and longest delay between attempts to reconnect.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// Message for the event `reset`.
 const MISSED_CHANGES_MESSAGE: &str =
     "some changes are missing: the agent restarted, or there were too many at once";
@@ -53,17 +53,17 @@ impl Options {
     /// Prints changes forever. Fails if the first connection fails, or if the agent rejects a later
     /// one.
     async fn watch(&self, agent: &AgentClient, output: &mut Output) -> Result<Exit, Error> {
-        let mut changes = agent.changes(None).await?;
+        let mut changes = agent.subscribe_to_changes(None).await?;
         // A new connection resumes after the last received event.
         let mut last_id = None;
-        let mut backoff = BACKOFF;
+        let mut backoff = RECONNECT_BACKOFF;
         let mut down = DownInstances::default();
         loop {
             match changes.next().await {
                 Ok(events) => {
                     backoff.reset();
                     for event in events {
-                        self.show(&event, agent, &mut down, output).await?;
+                        self.print_event(&event, agent, &mut down, output).await?;
                         last_id = Some(event.id).filter(|id| !id.is_empty()).or(last_id);
                     }
                 }
@@ -74,7 +74,7 @@ impl Options {
         }
     }
 
-    async fn show(
+    async fn print_event(
         &self,
         event: &Event,
         agent: &AgentClient,
@@ -89,8 +89,8 @@ impl Options {
                 // Line ends in JSON can only occur between tokens.
                 Ok(_) if self.json => output.json(&event.data.replace(['\n', '\r'], " "))?,
                 Ok(mut change) => {
-                    let was_down = down.follow(&mut change, agent).await;
-                    output.lines(&[line(&change, was_down, output)])?;
+                    let was_down = down.track_change(&mut change, agent).await;
+                    output.lines(&[format_change(&change, was_down, output)])?;
                 }
                 Err(error) => print_message(&format!("cannot read a change: {error}")),
             },
@@ -108,7 +108,7 @@ struct DownInstances(BTreeSet<(String, String)>);
 impl DownInstances {
     /// Marks the change's instance as down if its host is dead. Returns whether it was down before,
     /// which matters only if it was a tombstone.
-    async fn follow(&mut self, change: &mut Change, agent: &AgentClient) -> bool {
+    async fn track_change(&mut self, change: &mut Change, agent: &AgentClient) -> bool {
         let instance = &mut change.instance;
         let key = (instance.hostname.clone(), instance.id.clone());
         if !(change.derived && instance.is_gone()) {
@@ -140,10 +140,10 @@ async fn reconnect(
     print_message(&format!(
         "lost the connection to {place}: {cause}; reconnecting"
     ));
-    let mut notices = Notices::default();
+    let mut notices = RecurringMessages::default();
     loop {
         sleep(backoff.next_delay()).await;
-        match agent.changes(last_id).await {
+        match agent.subscribe_to_changes(last_id).await {
             Ok(changes) => {
                 let away = format_millis(lost.elapsed().as_secs_f64() * 1000.0);
                 print_message(&format!("reconnected after {away}"));
@@ -158,18 +158,18 @@ async fn reconnect(
 
 /// Formats a change: time, service, instance, host, old and new status, and propagation delay. On a
 /// narrow terminal, the status starts a second line.
-fn line(change: &Change, was_down: bool, output: &Output) -> String {
+fn format_change(change: &Change, was_down: bool, output: &Output) -> String {
     let instance = &change.instance;
     let [name, id, host] =
         [&instance.name, &instance.id, &instance.hostname].map(|cell| printable(cell));
-    let status = printable(output.status(&instance.status, instance.down));
+    let status = printable(output.status_text(&instance.status, instance.down));
     let colour = match instance.status {
         InstanceStatus::Alive => Colour::Green,
         InstanceStatus::Unhealthy | InstanceStatus::Tombstone => Colour::Red,
         _ => Colour::Yellow,
     };
     let previous = change.previous.as_ref();
-    let previous = printable(previous.map_or("new", |status| output.status(status, was_down)));
+    let previous = printable(previous.map_or("new", |status| output.status_text(status, was_down)));
     let taken = match change.latency_ms {
         Some(latency) => format!("after {}", format_millis(latency.max(0.0))),
         None if change.derived => "inferred by this agent".to_owned(),
@@ -191,7 +191,7 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::api_client::scripted::{self, Script};
+    use crate::api_client::scripted::{self, ResponseScript};
 
     const CHANGES: &str = "id: 1f-4\nevent: hello\ndata: {}\n\n\
         id: 1f-5\nevent: change\ndata: {\"id\":\"1f-5\",\"at\":\"2026-02-03T12:00:00.123456Z\",\
@@ -206,8 +206,10 @@ mod tests {
         let response =
             format!("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n{CHANGES}");
         let hosts = r#"{"hosts":[{"name":"web-02","down_instances":["x\u001b[2J"]}]}"#;
-        let (agent, mut heads_rx) =
-            scripted::agent(Script::raw(&response).v2("hosts", hosts)).await;
+        let (agent, mut heads_rx) = scripted::start_mock_agent(
+            ResponseScript::raw(&response).with_v2_response("hosts", hosts),
+        )
+        .await;
         let options = Options {
             service: service.map(str::to_owned),
             connection: Connection::default(),

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use compose::files::names::MAIN_NAMES;
+use compose::files::names::DEFAULT_COMPOSE_FILE_NAMES;
 use multi_host::project::Settings;
 use net::api_beacon;
 use problem::{Problem, shell_quote};
@@ -14,7 +14,7 @@ use sys::files::user_file;
 
 use crate::packaged::SETTINGS_FILE;
 
-const FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
+const PROJECT_FILE_NAMES: [&str; 2] = ["sidecar.yaml", "sidecar.yml"];
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Variables that select an agent.
 const ADDRESS_VARIABLES: [&str; 2] = ["SIDECAR_ADDR", "SIDECAR_HTTP_BIND"];
@@ -24,32 +24,33 @@ const ADDRESS_VARIABLES: [&str; 2] = ["SIDECAR_ADDR", "SIDECAR_HTTP_BIND"];
 /// `sidecar.yaml`.
 pub fn workstation_advice() -> Option<Problem> {
     let is_set = |name: &&str| env::var_os(name).is_some_and(|value| !value.is_empty());
-    let has_agent = Path::new(SETTINGS_FILE).exists() || !api_beacon::published().is_empty();
+    let has_agent =
+        Path::new(SETTINGS_FILE).exists() || !api_beacon::published_addresses().is_empty();
     if has_agent || ADDRESS_VARIABLES.iter().any(is_set) {
         return None;
     }
     let args = env::args_os().skip(1);
     let args = Vec::from_iter(args.map(|arg| arg.to_string_lossy().into_owned()));
-    advice(&env::current_dir().ok()?, &args)
+    run_on_host_advice(&env::current_dir().ok()?, &args)
 }
 
 /// Finds `sidecar.yaml` in `start` or above. The search ends at a Compose file, which may belong to
 /// another project.
-pub(super) fn project_file(start: &Path) -> Option<PathBuf> {
+pub(super) fn find_project_file(start: &Path) -> Option<PathBuf> {
     for directory in start.ancestors() {
         let first = |names: &[&str]| {
             let mut files = names.iter().map(|name| directory.join(name));
             files.find(|file| file.metadata().is_ok_and(|file| file.len() > 0))
         };
-        let file = first(&FILE_NAMES);
-        if file.is_some() || first(&MAIN_NAMES).is_some() {
+        let file = first(&PROJECT_FILE_NAMES);
+        if file.is_some() || first(&DEFAULT_COMPOSE_FILE_NAMES).is_some() {
             return file;
         }
     }
     None
 }
 
-fn advice(directory: &Path, args: &[String]) -> Option<Problem> {
+fn run_on_host_advice(directory: &Path, args: &[String]) -> Option<Problem> {
     if args.iter().any(|arg| arg.starts_with("--addr")) {
         return None;
     }
@@ -62,7 +63,7 @@ fn advice(directory: &Path, args: &[String]) -> Option<Problem> {
         // argument that must not be printed.
         _ => return None,
     };
-    let file = project_file(directory)?;
+    let file = find_project_file(directory)?;
     let name = file.file_name()?.to_string_lossy();
     let text = user_file::read(&file, FILE_BYTES_MAX).ok()?;
     let settings = Settings::parse(&name, &text);
@@ -90,7 +91,7 @@ mod tests {
 
     fn command(directory: &Path, line: &str) -> Option<String> {
         let args = Vec::from_iter(line.split(' ').map(str::to_owned));
-        advice(directory, &args).map(|problem| problem.command)
+        run_on_host_advice(directory, &args).map(|problem| problem.command)
     }
 
     #[test]

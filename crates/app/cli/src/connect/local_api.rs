@@ -4,7 +4,7 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use api::{
-    http::{self, Access, Api, EventLog, HostListCache, Role},
+    http::{self, AccessPolicy, Api, EventLog, HostListCache, Role},
     local_status::LocalStatus,
     schema::{Plane, StandInDirectory},
 };
@@ -48,13 +48,13 @@ impl LocalApi {
             )),
             views_rx,
             local: LocalStatus {
-                problems: problem::current,
+                problems: problem::current_problems,
                 planes,
                 calls: calls.clone(),
                 ..LocalStatus::idle()
             },
-            envoy_v1: http::EnvoyV1 {
-                bind: GuestPublisher::BIND,
+            envoy_v1: http::EnvoyV1Settings {
+                bind: GuestPublisher::BIND_ADDRESS,
                 use_hostnames: false,
                 entrance: ApiAlias::new(config.http_bind, 0),
             },
@@ -64,14 +64,14 @@ impl LocalApi {
                 own: calls,
                 gossip: None,
             },
-            access: Arc::new(Access::new(None, false, vec!["localhost".to_owned()])),
+            access: Arc::new(AccessPolicy::new(None, false, vec!["localhost".to_owned()])),
             tls: None,
             metrics: Arc::new(String::new),
             ready_rx: outputs.pending_tx.subscribe(),
             event_log,
             proxy: Plane {
                 plane: drivers::kinds::DataPlaneKind::Builtin.name().into(),
-                bind_ip: Some(GuestPublisher::BIND),
+                bind_ip: Some(GuestPublisher::BIND_ADDRESS),
                 stand_ins: stand_in_directory.map(|directory| StandInDirectory {
                     path: directory.display().to_string(),
                     container: sys::process::container::own_id(),
@@ -98,7 +98,7 @@ impl LocalApi {
     pub(super) async fn start(self, wanted: SocketAddr) {
         let bound = match TcpListener::bind(wanted).await {
             Ok(listener) => Ok(listener),
-            Err(_) => TcpListener::bind((GuestPublisher::BIND, 0)).await,
+            Err(_) => TcpListener::bind((GuestPublisher::BIND_ADDRESS, 0)).await,
         };
         let (listener, address) = match bound
             .and_then(|listener| Ok((listener.local_addr()?, listener)))

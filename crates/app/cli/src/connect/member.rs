@@ -23,9 +23,9 @@ use crate::api_client::{
 
 /// Interval at which the agent is polled for services and routes. Changes of instances do not wait
 /// for it, as the agent's proxy applies those itself.
-const INTERVAL: Duration = Duration::from_secs(1);
+const AGENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for an agent that has just started to get its routes.
-const START_TIMEOUT: Duration = Duration::from_secs(8);
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The agent of this host.
 #[derive(Debug)]
@@ -58,39 +58,40 @@ impl Member {
 
     /// Keeps the set of local ports up to date with the agent's services. Returns only if the
     /// agent's proxy refuses to serve a port.
-    pub(super) async fn follow(
+    pub(super) async fn keep_ports_updated(
         mut self,
         forwards: Vec<PortForward>,
         outputs: GuestOutputs,
     ) -> Error {
         let (mut published, started) = (None, Instant::now());
         loop {
-            match self.services().await {
+            match self.fetch_services().await {
                 Ok(mut services) => {
                     if let Err(failure) = self.add_addresses(&mut services, &forwards).await {
                         return failure;
                     }
                     if published.as_ref() != Some(&services) {
-                        outputs.forward(&self.hostname, &forwards, &services);
+                        outputs.publish_forwards(&self.hostname, &forwards, &services);
                         published = Some(services);
                     }
                 }
-                Err(failure) if published.is_none() && started.elapsed() > START_TIMEOUT => {
+                Err(failure) if published.is_none() && started.elapsed() > AGENT_START_TIMEOUT => {
                     return failure;
                 }
                 // Keep the ports while the agent is unavailable: its proxy outlives it.
                 Err(_) => {}
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(AGENT_POLL_INTERVAL).await;
         }
     }
 
-    async fn services(&self) -> Result<Vec<MemberService>, Error> {
+    async fn fetch_services(&self) -> Result<Vec<MemberService>, Error> {
         let overview = self.agent.overview().await?;
         // An agent that has just started has no routes yet, while its proxy serves the earlier
         // ones.
         let mut awaited = overview.status.awaited.iter();
-        if let Some(part) = awaited.find(|part| !["proxy", View::CHANGES].contains(&part.as_str()))
+        if let Some(part) =
+            awaited.find(|part| !["proxy", View::PENDING_CATALOG_SYNC].contains(&part.as_str()))
         {
             let problem = Problem::failed("agent", "the agent of this host is not ready");
             let problem = problem
@@ -102,7 +103,9 @@ impl Member {
         let routes = self.agent.routes().await?;
         let existing = services.services.iter();
         let existing = existing.filter(|service| service.state != ServiceState::Removed);
-        Ok(existing.map(|service| ports(service, &routes)).collect())
+        Ok(existing
+            .map(|service| to_member_service(service, &routes))
+            .collect())
     }
 
     async fn add_addresses(
@@ -138,13 +141,17 @@ impl Member {
         if let Some((.., address)) = loans.find(|loan| loan.0 == service && loan.1 == port) {
             return Ok(*address);
         }
-        let address = self.lend(service, port).await?;
+        let address = self.share_socket_with_proxy(service, port).await?;
         self.shared_ports.push((service.to_owned(), port, address));
         Ok(address)
     }
 
     #[cfg(target_os = "linux")]
-    async fn lend(&self, service: &str, port: PortKey) -> Result<SocketAddr, Error> {
+    async fn share_socket_with_proxy(
+        &self,
+        service: &str,
+        port: PortKey,
+    ) -> Result<SocketAddr, Error> {
         let none = "the agent has no state directory, so its proxy serves no projects: set SIDECAR_STATE_DIR";
         let directory = self.plane.stand_ins.as_ref();
         let directory = directory.ok_or_else(|| Error::msg(none))?;
@@ -182,7 +189,7 @@ fn forwarded_scrape_port(
 
 /// Returns the ports of a service, without addresses. A port without a route is assumed to be TCP,
 /// because only routes include the protocol.
-fn ports(service: &ServiceSummary, routes: &Routes) -> MemberService {
+fn to_member_service(service: &ServiceSummary, routes: &Routes) -> MemberService {
     let mut ports = Vec::new();
     let kinds = [
         (

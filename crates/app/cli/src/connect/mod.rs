@@ -18,7 +18,7 @@ mod shared_socket;
 
 use std::{ffi::OsString, pin::Pin, time::Duration};
 
-use api::http::CHANGES_MAX;
+use api::http::RETAINED_CHANGES_MAX;
 use clap::Args;
 use guest::{
     GuestOutputs, GuestPort, GuestPublisher, GuestStatus, MemberSearch, PortForward, PortState,
@@ -29,7 +29,7 @@ use net::{connector::Dialer, resolver::Resolver};
 use problem::{Error, Exit, Problem};
 use proxy::{
     builtin::{self, BuiltinPlane},
-    plane::Planes,
+    plane::PlaneRunner,
 };
 use sys::process::raise_descriptor_limit;
 use tokio::{
@@ -65,7 +65,7 @@ pub struct Options {
 pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let mut stops = ShutdownSignals::listen()
         .map_err(|error| Error::msg(format!("cannot install signal handlers: {error}")))?;
-    let member = match GuestSettings::are_given() {
+    let member = match GuestSettings::is_guest_join_line_set() {
         true => None,
         false => Member::find().await?,
     };
@@ -74,7 +74,7 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let (session, proxy) = match member {
         Some(member) => start_on_member(member, forwards, proxy_shutdown.clone()),
         None => {
-            let settings = GuestSettings::read(!options.program.is_empty())?;
+            let settings = GuestSettings::from_environment(!options.program.is_empty())?;
             logging::start(settings.config.log_level, settings.config.log_format);
             start_guest(settings, forwards, proxy_shutdown.clone())?
         }
@@ -146,15 +146,15 @@ async fn connect(
     let (heading, _held) = match role {
         Role::Guest(guest) => {
             let (local_api, settings) = *guest;
-            let heading = report::heading(&local_api.name(), &first);
+            let heading = report::guest_heading(&local_api.name(), &first);
             local_api.start(settings.config.http_bind).await;
             (heading, settings.stand_ins)
         }
-        Role::Member(name) => (report::heading_of_member(&name, &first), None),
+        Role::Member(name) => (report::member_heading(&name, &first), None),
     };
     logging::flush();
     output.lines(&[heading])?;
-    output.table(&report::table(&first.ports))?;
+    output.table(&report::ports_table(&first.ports))?;
     if has_program {
         sys::task::spawn(async move { print_message(&following.await.to_string()) });
         return Ok(SessionEnd::ProgramExited(
@@ -173,17 +173,17 @@ fn local_proxy(
     mut options: builtin::Options,
     outputs: &GuestOutputs,
     shutdown: CancellationToken,
-) -> (BuiltinPlane, Planes) {
+) -> (BuiltinPlane, PlaneRunner) {
     options.limits.drain_deadline = Duration::ZERO;
-    let planes = Planes {
+    let planes = PlaneRunner {
         // The proxy's own problem reports suggest fixes meant for an agent's host. This command
         // shows its own fixes in the port table instead.
         reports_problems: false,
-        ..Planes::new(outputs.plane_views_tx.subscribe(), shutdown)
+        ..PlaneRunner::new(outputs.plane_views_tx.subscribe(), shutdown)
     };
-    let plane = BuiltinPlane::new(&options, GuestPublisher::BIND, None);
+    let plane = BuiltinPlane::new(&options, GuestPublisher::BIND_ADDRESS, None);
     (
-        plane.with_secondary_address(GuestPublisher::SECONDARY_BIND),
+        plane.with_secondary_address(GuestPublisher::SECONDARY_BIND_ADDRESS),
         planes,
     )
 }
@@ -194,12 +194,12 @@ fn start_on_member(
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
 ) -> (Session, JoinHandle<()>) {
-    let outputs = GuestOutputs::new(CHANGES_MAX);
+    let outputs = GuestOutputs::new(RETAINED_CHANGES_MAX);
     let (plane, planes) = local_proxy(builtin::Options::default(), &outputs, proxy_shutdown);
     let session = Session {
         status_reader: outputs.status_reader(plane.status()),
         role: Role::Member(member.hostname.clone()),
-        following: Box::pin(member.follow(forwards, outputs)),
+        following: Box::pin(member.keep_ports_updated(forwards, outputs)),
     };
     (session, sys::task::spawn(planes.drive(plane)))
 }
@@ -210,7 +210,7 @@ fn start_guest(
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
 ) -> Result<(Session, JoinHandle<()>), Error> {
-    let outputs = GuestOutputs::new(CHANGES_MAX);
+    let outputs = GuestOutputs::new(RETAINED_CHANGES_MAX);
     let stand_in_directory = settings
         .stand_ins
         .as_ref()
@@ -300,7 +300,7 @@ async fn print_changes(
     loop {
         let after = status_reader.next().await;
         // Ignore write errors: the ports stay open after the reader has closed the output.
-        let _ = output.lines(&report::changes(&before.ports, &after.ports));
+        let _ = output.lines(&report::port_change_lines(&before.ports, &after.ports));
         before = after;
     }
 }

@@ -9,7 +9,7 @@ use std::{
     process::ExitStatus,
 };
 
-use keys::token::VARIABLE;
+use keys::token::TOKEN_ENV_VAR;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::Command,
@@ -20,9 +20,9 @@ use crate::terminal::output::print_message;
 
 /// The shell's exit codes for a program that cannot be run or found, and the base for one killed by
 /// a signal.
-const NOT_RUNNABLE: i32 = 126;
-const NOT_FOUND: i32 = 127;
-const SIGNALLED: i32 = 128;
+const EXIT_NOT_RUNNABLE: i32 = 126;
+const EXIT_NOT_FOUND: i32 = 127;
+const EXIT_SIGNAL_BASE: i32 = 128;
 
 /// Listens for SIGTERM and SIGINT. SIGHUP keeps its inherited action, so `sidecar connect` exits
 /// when its terminal closes, except under `nohup`.
@@ -50,16 +50,16 @@ impl ShutdownSignals {
 
 /// Runs a program, and returns its exit code.
 pub(super) async fn run(words: &[OsString], stops: &mut ShutdownSignals) -> i32 {
-    match wait_for(words, stops).await {
+    match run_forwarding_signals(words, stops).await {
         Ok(status) => {
-            let of_signal = status.signal().map(|signal| SIGNALLED + signal);
+            let of_signal = status.signal().map(|signal| EXIT_SIGNAL_BASE + signal);
             status.code().or(of_signal).unwrap_or(1)
         }
         Err(error) => {
             print_message(&format!("cannot run {}: {error}", words[0].display()));
             match error.kind() {
-                ErrorKind::NotFound => NOT_FOUND,
-                _ => NOT_RUNNABLE,
+                ErrorKind::NotFound => EXIT_NOT_FOUND,
+                _ => EXIT_NOT_RUNNABLE,
             }
         }
     }
@@ -67,9 +67,15 @@ pub(super) async fn run(words: &[OsString], stops: &mut ShutdownSignals) -> i32 
 
 /// Runs the child command, and forwards signals to it instead of exiting: the child may still need
 /// the forwarded ports while it shuts down.
-async fn wait_for(words: &[OsString], stops: &mut ShutdownSignals) -> io::Result<ExitStatus> {
+async fn run_forwarding_signals(
+    words: &[OsString],
+    stops: &mut ShutdownSignals,
+) -> io::Result<ExitStatus> {
     let mut command = Command::new(&words[0]);
-    let mut child = command.args(&words[1..]).env_remove(VARIABLE).spawn()?;
+    let mut child = command
+        .args(&words[1..])
+        .env_remove(TOKEN_ENV_VAR)
+        .spawn()?;
     // Install this handler only after the spawn, so that the program inherits the effect of
     // `nohup`.
     let mut hangup = signal(SignalKind::hangup())?;

@@ -6,43 +6,43 @@ use keys::trust::truncate_to_seconds;
 
 use crate::terminal::{table::Table, text::printable};
 
-pub(super) fn heading(name: &str, status: &GuestStatus) -> String {
+pub(super) fn guest_heading(name: &str, status: &GuestStatus) -> String {
     let (only, until) = (
         GuestScope(status.only.clone()),
         truncate_to_seconds(status.until),
     );
-    let nothing = empty_suffix(status);
+    let nothing = no_ports_suffix(status);
     printable(&format!("{name} may use {only} until {until}{nothing}"))
 }
 
-pub(super) fn heading_of_member(name: &str, status: &GuestStatus) -> String {
-    let nothing = empty_suffix(status);
+pub(super) fn member_heading(name: &str, status: &GuestStatus) -> String {
+    let nothing = no_ports_suffix(status);
     printable(&format!(
         "the proxy of {name} serves these services to all users of this host{nothing}"
     ))
 }
 
-fn empty_suffix(status: &GuestStatus) -> &'static str {
+fn no_ports_suffix(status: &GuestStatus) -> &'static str {
     match status.ports.is_empty() {
         true => "; none is running",
         false => "",
     }
 }
 
-pub(super) fn table(ports: &[GuestPort]) -> Table {
+pub(super) fn ports_table(ports: &[GuestPort]) -> Table {
     let mut table = Table::new(["LOCAL", "SERVICE", "STATE"]);
     for port in ports {
-        table.row(cells(port));
+        table.row(port_row_cells(port));
     }
     table
 }
 
 /// Returns a line for each port that is new, has changed, or is gone.
-pub(super) fn changes(before: &[GuestPort], after: &[GuestPort]) -> Vec<String> {
+pub(super) fn port_change_lines(before: &[GuestPort], after: &[GuestPort]) -> Vec<String> {
     let changed = after
         .iter()
         .filter(|port| !before.contains(port))
-        .map(cells);
+        .map(port_row_cells);
     // A port from the command line is not gone: it stays in the list, with another state.
     let has_successor = |old: &GuestPort| {
         let mut same = after.iter().filter(|new| new.service == old.service);
@@ -52,7 +52,7 @@ pub(super) fn changes(before: &[GuestPort], after: &[GuestPort]) -> Vec<String> 
         .iter()
         .filter(|port| !has_successor(port))
         .map(|port| {
-            let [local, service, _] = cells(port);
+            let [local, service, _] = port_row_cells(port);
             [local, service, "gone".to_owned()]
         });
     let lines = gone
@@ -61,17 +61,17 @@ pub(super) fn changes(before: &[GuestPort], after: &[GuestPort]) -> Vec<String> 
     lines.collect()
 }
 
-fn cells(port: &GuestPort) -> [String; 3] {
+fn port_row_cells(port: &GuestPort) -> [String; 3] {
     let local = match (port.local_port, port.state) {
         // Show no address: whatever listens there is not this service.
         (None, _) | (_, PortState::Taken | PortState::Closed) => "-".to_owned(),
-        (Some(local), _) => format!("{}:{local}", GuestPublisher::BIND),
+        (Some(local), _) => format!("{}:{local}", GuestPublisher::BIND_ADDRESS),
     };
     let state = match port.problem() {
         None if port.detail.is_empty() => "served".to_owned(),
         None => format!("served, but {}", port.detail),
-        Some(problem) if problem.advice().is_empty() => problem.cause,
-        Some(problem) => format!("{} → {}", problem.cause, problem.advice()),
+        Some(problem) if problem.remedy_with_command().is_empty() => problem.cause,
+        Some(problem) => format!("{} → {}", problem.cause, problem.remedy_with_command()),
     };
     [local, port.to_string(), state]
 }
@@ -106,7 +106,11 @@ mod tests {
             ),
         ];
         let after = [before[1].clone(), port("web", 8080, PortState::Served, "")];
-        let lines = [table(&before).lines(usize::MAX), changes(&before, &after)].concat();
+        let lines = [
+            ports_table(&before).lines(usize::MAX),
+            port_change_lines(&before, &after),
+        ]
+        .concat();
         expect![[r#"
             LOCAL           SERVICE       STATE
             127.0.0.1:9025  mail:9025     served

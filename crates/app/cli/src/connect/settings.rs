@@ -8,21 +8,21 @@ use std::{
 
 use config::{Config, Flags, ResolvePurpose, environment, invalid_config_error, user_directories};
 use keys::{
-    guest_line::GuestLine,
-    token::{JoinToken, VARIABLE},
+    guest_line::GuestJoinLine,
+    token::{JoinToken, TOKEN_ENV_VAR},
 };
 use net::connector::Address;
 use problem::Error;
 
-const SEEDS: &str = "SIDECAR_SEEDS";
-const STATE_DIR: &str = "SIDECAR_STATE_DIR";
-const HTTP_BIND: &str = "SIDECAR_HTTP_BIND";
-const LEVEL: &str = "SIDECAR_LOGGING_LEVEL";
+const SEEDS_VARIABLE: &str = "SIDECAR_SEEDS";
+const STATE_DIR_VARIABLE: &str = "SIDECAR_STATE_DIR";
+const HTTP_BIND_VARIABLE: &str = "SIDECAR_HTTP_BIND";
+const LOG_LEVEL_VARIABLE: &str = "SIDECAR_LOGGING_LEVEL";
 const SHARED_VARIABLES: [&str; 6] = [
-    SEEDS,
-    STATE_DIR,
-    HTTP_BIND,
-    LEVEL,
+    SEEDS_VARIABLE,
+    STATE_DIR_VARIABLE,
+    HTTP_BIND_VARIABLE,
+    LOG_LEVEL_VARIABLE,
     "SIDECAR_LOGGING_FORMAT",
     "SIDECAR_PROXY_RESPONSE_TIMEOUT",
 ];
@@ -32,7 +32,7 @@ const STAND_INS_DIR: &str = "guest";
 
 #[derive(Debug)]
 pub(super) struct GuestSettings {
-    pub(super) line: GuestLine,
+    pub(super) line: GuestJoinLine,
     pub(super) config: Config,
     /// The locked directory for the sockets of stand-ins (containers that forward to the cluster);
     /// `None` if this guest serves none.
@@ -49,44 +49,44 @@ pub(super) struct LockedDirectory {
 impl GuestSettings {
     /// Whether `SIDECAR_JOIN` is set for a guest. A host's join line does not count, because that
     /// is what an agent's container has in its environment.
-    pub(super) fn are_given() -> bool {
+    pub(super) fn is_guest_join_line_set() -> bool {
         let all = environment();
-        all.get(VARIABLE)
+        all.get(TOKEN_ENV_VAR)
             .is_some_and(|text| !text.is_empty() && JoinToken::parse(text).is_err())
     }
 
     /// Reads the variables. A guest that runs a program logs only warnings.
-    pub(super) fn read(has_program: bool) -> Result<Self, Error> {
+    pub(super) fn from_environment(has_program: bool) -> Result<Self, Error> {
         let all = environment();
         let remedy = "run `sudo sidecar invite --guest` on a cluster member, and set SIDECAR_JOIN on this \
          machine to the line that it prints";
-        let text = all.get(VARIABLE).filter(|text| !text.is_empty());
+        let text = all.get(TOKEN_ENV_VAR).filter(|text| !text.is_empty());
         let text = text.ok_or_else(|| {
             Error::usage(format!(
-                "{VARIABLE} is not set, and no agent runs on this host; {remedy}"
+                "{TOKEN_ENV_VAR} is not set, and no agent runs on this host; {remedy}"
             ))
         })?;
-        let line = keys::token::find(text).and_then(|line| GuestLine::parse(&line));
+        let line = keys::token::extract_token(text).and_then(|line| GuestJoinLine::parse(&line));
         let line = line.map_err(|error| {
-            Error::usage(format!("{VARIABLE} is not usable: {error}; {remedy}"))
+            Error::usage(format!("{TOKEN_ENV_VAR} is not usable: {error}; {remedy}"))
         })?;
 
         let mut variables = all.clone();
         variables
             .retain(|name, value| SHARED_VARIABLES.contains(&name.as_str()) && !value.is_empty());
         let level = if has_program { "warn" } else { "info" };
-        let state_home = user_directories::state_home(&all).unwrap_or_default();
+        let state_home = user_directories::user_state_directory(&all).unwrap_or_default();
         for (name, default) in [
-            (STATE_DIR, state_home.display().to_string()),
-            (HTTP_BIND, "127.0.0.1:7777".to_owned()),
-            (LEVEL, level.to_owned()),
+            (STATE_DIR_VARIABLE, state_home.display().to_string()),
+            (HTTP_BIND_VARIABLE, "127.0.0.1:7777".to_owned()),
+            (LOG_LEVEL_VARIABLE, level.to_owned()),
         ] {
             variables.entry(name.to_owned()).or_insert(default);
         }
         // The user's seeds come first; those of the join line remain for use from other networks.
-        let seeds = variables.get(SEEDS).into_iter().chain(&line.seeds);
+        let seeds = variables.get(SEEDS_VARIABLE).into_iter().chain(&line.seeds);
         let seeds = Vec::from_iter(seeds.map(String::as_str)).join(",");
-        variables.insert(SEEDS.to_owned(), seeds);
+        variables.insert(SEEDS_VARIABLE.to_owned(), seeds);
         let config =
             Config::resolve_for(ResolvePurpose::Keyless, &Flags::new(), &variables, "guest");
         let config =

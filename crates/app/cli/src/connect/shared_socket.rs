@@ -15,7 +15,7 @@ use api::schema::StandInDirectory;
 use catalog::Protocol;
 use compose::engine;
 use guest::GuestPublisher;
-use net::linux::stand_in::{Message, NOT_REQUESTED, StandInChannel, VERSION};
+use net::linux::stand_in::{Message, PORT_NOT_REQUESTED_REASON, PROTOCOL_VERSION, StandInChannel};
 use problem::{Error, Exit, Problem, shell_quote};
 use routes::PortKey;
 use tokio::time::{Instant, sleep, timeout};
@@ -41,17 +41,19 @@ pub(super) async fn share_socket(
     service: &str,
     port: PortKey,
 ) -> Result<SocketAddr, Error> {
-    let failure = |error| failure(service, port.1, &error);
+    let failure = |error| handover_error(service, port.1, &error);
     let directory = match directory.container == sys::process::container::own_id() {
         true => directory.path.clone(),
-        false => match engine::host_path(&engine::docker(), directory).await {
-            Ok(path) => path,
-            Err(failure) if rustix::process::geteuid().is_root() => return Err(failure),
-            // This user has no access to the Docker daemon.
-            Err(_) => return Err(failure(ErrorKind::PermissionDenied.into())),
-        },
+        false => {
+            match engine::stand_in_directory_host_path(&engine::docker_client(), directory).await {
+                Ok(path) => path,
+                Err(failure) if rustix::process::geteuid().is_root() => return Err(failure),
+                // This user has no access to the Docker daemon.
+                Err(_) => return Err(failure(ErrorKind::PermissionDenied.into())),
+            }
+        }
     };
-    let (socket, address) = open(port.0).map_err(failure)?;
+    let (socket, address) = bind_local_socket(port.0).map_err(failure)?;
     let loan = SharedSocket {
         directory: directory.into(),
         service: service.to_owned(),
@@ -60,7 +62,7 @@ pub(super) async fn share_socket(
     };
     let deadline = Instant::now() + HANDOVER_TIMEOUT;
     let channel = loop {
-        match loan.offer().await {
+        match loan.hand_to_proxy().await {
             Ok(channel) => break channel,
             Err(error)
                 if error.kind() == ErrorKind::PermissionDenied || deadline <= Instant::now() =>
@@ -70,12 +72,12 @@ pub(super) async fn share_socket(
             Err(_) => sleep(RETRY_DELAY).await,
         }
     };
-    sys::task::spawn(loan.keep_offering(channel));
+    sys::task::spawn(loan.hand_to_later_proxies(channel));
     Ok(address)
 }
 
-fn open(protocol: Protocol) -> io::Result<(OwnedFd, SocketAddr)> {
-    let any = SocketAddr::new(GuestPublisher::BIND, 0);
+fn bind_local_socket(protocol: Protocol) -> io::Result<(OwnedFd, SocketAddr)> {
+    let any = SocketAddr::new(GuestPublisher::BIND_ADDRESS, 0);
     Ok(match protocol {
         Protocol::Tcp => {
             let socket = TcpListener::bind(any)?;
@@ -90,7 +92,7 @@ fn open(protocol: Protocol) -> io::Result<(OwnedFd, SocketAddr)> {
     })
 }
 
-fn failure(service: &str, port: u16, error: &io::Error) -> Error {
+fn handover_error(service: &str, port: u16, error: &io::Error) -> Error {
     let problem = Problem::failed("connect", format!("{service}:{port} is not served"));
     if error.kind() != ErrorKind::PermissionDenied {
         let problem = problem.because(format!("this host's proxy rejected the port: {error}"));
@@ -107,10 +109,10 @@ fn failure(service: &str, port: u16, error: &io::Error) -> Error {
 
 impl SharedSocket {
     /// Hands the socket to the current proxy process.
-    async fn offer(&self) -> io::Result<StandInChannel> {
+    async fn hand_to_proxy(&self) -> io::Result<StandInChannel> {
         let channel = StandInChannel::connect(&self.directory)?;
         let hello = Message::Hello {
-            version: VERSION,
+            version: PROTOCOL_VERSION,
             service: self.service.clone(),
             ports: vec![self.port],
             can_close: false,
@@ -131,18 +133,18 @@ impl SharedSocket {
     }
 
     /// Hands the socket to each later proxy process, forever.
-    async fn keep_offering(self, mut channel: StandInChannel) {
+    async fn hand_to_later_proxies(self, mut channel: StandInChannel) {
         loop {
             while let Ok((message, _)) = channel.receive().await {
                 if matches!(message, Message::Open(_)) {
-                    let refusal = Message::Refused(NOT_REQUESTED.to_owned());
+                    let refusal = Message::Refused(PORT_NOT_REQUESTED_REASON.to_owned());
                     // Ignore errors: the next read reports them.
                     let _ = channel.send(&refusal, None).await;
                 }
             }
             drop(channel);
             channel = loop {
-                match self.offer().await {
+                match self.hand_to_proxy().await {
                     Ok(channel) => break channel,
                     Err(_) => sleep(RETRY_DELAY).await,
                 }

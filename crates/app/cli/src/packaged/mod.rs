@@ -14,7 +14,7 @@ use std::{
 
 use config::{
     AgentFlags, Config, ConfigError,
-    service::{PART, RESTART_COMMAND, ServiceSettings},
+    service::{PROBLEM_COMPONENT, RESTART_COMMAND, ServiceSettings},
 };
 use net::api_beacon;
 use problem::{Finding, Problem};
@@ -59,14 +59,17 @@ impl PackagedService {
         Path::new(SETTINGS_FILE).exists().then_some(())?;
         let unit = Unit::load().await;
         unit.files.first()?;
-        let (agents, is_bare) = (api_beacon::published().len(), !flags.has_settings());
+        let (agents, is_bare) = (
+            api_beacon::published_addresses().len(),
+            !flags.has_settings(),
+        );
         let role = match unit.state {
             UnitState::Running if agents <= 1 || is_bare => ServiceRole::Running,
             _ if has_answered || agents > 0 => ServiceRole::Other,
             UnitState::Stopped | UnitState::Failing if is_bare => ServiceRole::Next,
             _ => ServiceRole::Beside,
         };
-        let settings = read(&unit);
+        let settings = read_service_settings(&unit);
         Some(Self {
             role,
             replaces_shell: is_bare && matches!(role, ServiceRole::Running | ServiceRole::Next),
@@ -83,7 +86,7 @@ impl PackagedService {
     }
 
     /// Returns the configuration of the service. An unreadable file gives an empty list of errors.
-    pub(crate) fn resolve(&self) -> Result<Config, Vec<ConfigError>> {
+    pub(crate) fn resolve_config(&self) -> Result<Config, Vec<ConfigError>> {
         match &self.settings {
             Ok(settings) => settings.resolve(&sys::hostname(), &keys::store::join_line_file::read),
             Err(_) => Err(Vec::new()),
@@ -92,7 +95,7 @@ impl PackagedService {
 
     /// Returns what the user of `sidecar COMMAND` has to know about the service.
     pub(crate) fn findings(&self, command: &str) -> Vec<Finding> {
-        let errors = self.resolve().err().unwrap_or_default();
+        let errors = self.resolve_config().err().unwrap_or_default();
         let mut problems = match &self.settings {
             Ok(settings) => settings.problems(&errors),
             Err(unreadable) => vec![
@@ -104,7 +107,7 @@ impl PackagedService {
         };
         if matches!(self.role, ServiceRole::Beside | ServiceRole::Other) {
             if !self.is_failing {
-                return Vec::from_iter(self.note());
+                return Vec::from_iter(self.settings_unused_note());
             }
             problems = problems.into_iter().map(Problem::into_warning).collect();
         }
@@ -118,18 +121,18 @@ impl PackagedService {
         problems.extend(self.restart.clone().filter(|_| errors.is_empty()));
         if problems.is_empty() {
             return vec![Finding::ok(
-                PART,
+                PROBLEM_COMPONENT,
                 format!("the service has valid settings in {SETTINGS_FILE}"),
             )];
         }
-        let note = self.note().into_iter();
+        let note = self.settings_unused_note().into_iter();
         note.chain(problems.into_iter().map(Finding::from))
             .collect()
     }
 
     /// Returns the findings for `doctor`. The package lets only root read the file, so an
     /// unreadable file is not a failure for other users.
-    pub(crate) fn diagnosis(&self) -> Vec<Finding> {
+    pub(crate) fn doctor_findings(&self) -> Vec<Finding> {
         let unreadable = self
             .settings
             .as_ref()
@@ -143,7 +146,7 @@ impl PackagedService {
     }
 
     /// Returns a note if the settings file does not apply to the agent in question.
-    fn note(&self) -> Option<Finding> {
+    fn settings_unused_note(&self) -> Option<Finding> {
         let whose = match self.role {
             ServiceRole::Running | ServiceRole::Next => return None,
             ServiceRole::Beside => "an agent that is started from this shell",
@@ -154,11 +157,11 @@ impl PackagedService {
             .as_ref()
             .map_or(true, ServiceSettings::has_lines);
         let text = format!("{SETTINGS_FILE} applies only to sidecar.service, not to {whose}");
-        has_lines.then(|| Finding::ok(PART, text))
+        has_lines.then(|| Finding::ok(PROBLEM_COMPONENT, text))
     }
 }
 
-fn read(unit: &Unit) -> Result<ServiceSettings, Problem> {
+fn read_service_settings(unit: &Unit) -> Result<ServiceSettings, Problem> {
     let mut settings = ServiceSettings::from_unit(unit.variables.clone());
     for path in &unit.files {
         let mut content = Vec::new();
@@ -169,7 +172,7 @@ fn read(unit: &Unit) -> Result<ServiceSettings, Problem> {
             Err(error) => {
                 let what =
                     format!("cannot read {path}, so the settings of the service are not checked");
-                return Err(Problem::warning(PART, what).because(error));
+                return Err(Problem::warning(PROBLEM_COMPONENT, what).because(error));
             }
         }
     }
@@ -185,7 +188,7 @@ fn restart_warning(unit: &Unit, settings: Option<&ServiceSettings>) -> Option<Pr
     let is_modified = unit.started.is_some() && modified.max() > unit.started;
     let cause = match settings.zip(unit.running_variables()) {
         Some((settings, running)) => {
-            let changes = settings.changes(&running, is_modified);
+            let changes = settings.changed_settings(&running, is_modified);
             changes.first()?;
             format!(
                 "the running agent has not loaded the changes to {}",
@@ -199,7 +202,7 @@ fn restart_warning(unit: &Unit, settings: Option<&ServiceSettings>) -> Option<Pr
         None => return None,
     };
     let problem = Problem::warning(
-        PART,
+        PROBLEM_COMPONENT,
         "sidecar.service was not restarted after its settings changed",
     );
     Some(problem.because(cause).run(RESTART_COMMAND))

@@ -16,7 +16,7 @@ use super::SETTINGS_FILE;
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Symlink that systemd creates when the service starts, and removes when it stops. Every user can
 /// see it.
-const INVOCATION: &str = "/run/systemd/units/invocation:sidecar.service";
+const INVOCATION_SYMLINK: &str = "/run/systemd/units/invocation:sidecar.service";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum UnitState {
@@ -41,9 +41,9 @@ pub(super) struct Unit {
 impl Unit {
     /// Queries systemd. If that fails, as for a user without D-Bus, the packaged unit is assumed.
     pub(super) async fn load() -> Self {
-        let link = fs::symlink_metadata(INVOCATION);
+        let link = fs::symlink_metadata(INVOCATION_SYMLINK);
         let started = link.and_then(|link| link.modified()).ok();
-        Self::from_properties(&properties().await.unwrap_or_default(), started)
+        Self::from_properties(&query_unit_properties().await.unwrap_or_default(), started)
     }
 
     fn from_properties(properties: &str, started: Option<SystemTime>) -> Self {
@@ -70,7 +70,7 @@ impl Unit {
         let variables = shell_words::split(one("Environment")).unwrap_or_default();
         Self {
             state,
-            variables: assignments(variables.iter().map(String::as_str)),
+            variables: parse_assignments(variables.iter().map(String::as_str)),
             files: match is_loaded {
                 true => files.map(str::to_owned).collect(),
                 false => vec![SETTINGS_FILE.to_owned()],
@@ -84,11 +84,13 @@ impl Unit {
     /// read them.
     pub(super) fn running_variables(&self) -> Option<BTreeMap<String, String>> {
         let content = fs::read(format!("/proc/{}/environ", self.process?)).ok()?;
-        Some(assignments(String::from_utf8_lossy(&content).split('\0')))
+        Some(parse_assignments(
+            String::from_utf8_lossy(&content).split('\0'),
+        ))
     }
 }
 
-async fn properties() -> Option<String> {
+async fn query_unit_properties() -> Option<String> {
     let names =
         "--property=LoadState,ActiveState,SubState,NRestarts,MainPID,Environment,EnvironmentFiles";
     let mut command = piped_command(&["systemctl", "show", "sidecar.service", names]);
@@ -100,7 +102,7 @@ async fn properties() -> Option<String> {
         .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn assignments<'a>(texts: impl Iterator<Item = &'a str>) -> BTreeMap<String, String> {
+fn parse_assignments<'a>(texts: impl Iterator<Item = &'a str>) -> BTreeMap<String, String> {
     let pairs = texts.filter_map(|text| text.split_once('='));
     pairs
         .map(|(name, value)| (name.to_owned(), value.to_owned()))

@@ -10,8 +10,8 @@ async fn checked(text: &str) -> (String, serde_json::Value) {
     let file = directory.path().join("static.json");
     std::fs::write(&file, text).unwrap();
     let config = config(&[("SIDECAR_ADVERTISE_IP", "10.77.0.1")]);
-    let outcome = check(&config, file.clone()).await.unwrap();
-    let document = serde_json::from_str(&json(&outcome).unwrap()).unwrap();
+    let outcome = preview_file(&config, file.clone()).await.unwrap();
+    let document = serde_json::from_str(&outcome_to_json(&outcome).unwrap()).unwrap();
     let printed = match outcome {
         Ok(preview) => preview_lines(&preview, &Output::buffer()).join("\n") + "\n",
         Err(error) => error.to_string(),

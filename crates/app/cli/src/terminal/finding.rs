@@ -16,33 +16,33 @@ use super::{
 const ONE_LINE_COLUMNS_MAX: usize = 100;
 
 /// Formats a step as one item for [`Output::lines`]: `✗ port  result: cause → fix`.
-pub(crate) fn line(finding: &Finding, output: &Output) -> String {
+pub(crate) fn format_finding(finding: &Finding, output: &Output) -> String {
     let label = format!(
         "{} {:<8}",
-        sign(finding.state, output),
+        status_symbol(finding.state, output),
         printable(&finding.step)
     );
     if output.is_terminal() {
-        return paragraphs(&format!("{label}  "), finding, output);
+        return format_as_paragraphs(&format!("{label}  "), finding, output);
     }
     let fix = finding.fix.as_deref().map(printable_message);
     let fix = fix.map(|fix| format!(" → {fix}")).unwrap_or_default();
-    format!("{label} {}{fix}", with_cause(finding, ": "))
+    format!("{label} {}{fix}", text_with_cause(finding, ": "))
 }
 
 /// Formats the error that ends a command as one item for [`Output::lines`].
 pub fn error_line(error: &Error, output: &Output) -> String {
     let line = format!("sidecar: {error}");
-    if !output.is_terminal() || is_short(&line, output) {
+    if !output.is_terminal() || fits_on_one_line(&line, output) {
         return line;
     }
-    paragraphs("sidecar: ", &Finding::from(*error.problem.clone()), output)
+    format_as_paragraphs("sidecar: ", &Finding::from(*error.problem.clone()), output)
 }
 
-fn paragraphs(label: &str, finding: &Finding, output: &Output) -> String {
-    let mut text = format!("{label}{}", with_cause(finding, ": "));
-    if !is_short(&text, output) {
-        text = format!("{label}{}", with_cause(finding, "\n"));
+fn format_as_paragraphs(label: &str, finding: &Finding, output: &Output) -> String {
+    let mut text = format!("{label}{}", text_with_cause(finding, ": "));
+    if !fits_on_one_line(&text, output) {
+        text = format!("{label}{}", text_with_cause(finding, "\n"));
     }
     let fix = finding.fix.as_deref().map(printable_message);
     let command = finding.command.as_deref().map(printable_message);
@@ -56,7 +56,7 @@ fn paragraphs(label: &str, finding: &Finding, output: &Output) -> String {
     }
 }
 
-fn with_cause(finding: &Finding, separator: &str) -> String {
+fn text_with_cause(finding: &Finding, separator: &str) -> String {
     let what = printable_message(&finding.what);
     match &finding.cause {
         Some(cause) => format!("{what}{separator}{}", printable_message(cause)),
@@ -64,11 +64,11 @@ fn with_cause(finding: &Finding, separator: &str) -> String {
     }
 }
 
-fn is_short(line: &str, output: &Output) -> bool {
+fn fits_on_one_line(line: &str, output: &Output) -> bool {
     display_width(line) <= output.width.min(ONE_LINE_COLUMNS_MAX)
 }
 
-pub(crate) fn sign(state: Mark, output: &Output) -> String {
+pub(crate) fn status_symbol(state: Mark, output: &Output) -> String {
     match state {
         Mark::Ok => output.paint(Colour::Green, "✓"),
         Mark::Warning => output.paint(Colour::Yellow, "!"),
@@ -79,7 +79,7 @@ pub(crate) fn sign(state: Mark, output: &Output) -> String {
 /// Prints a problem to standard error, unless that is closed.
 pub(crate) fn print(problem: Problem) {
     let mut errors = Output::stderr();
-    let _ = errors.lines(&[line(&problem.into(), &errors)]);
+    let _ = errors.lines(&[format_finding(&problem.into(), &errors)]);
 }
 
 #[cfg(test)]
@@ -93,11 +93,11 @@ mod tests {
         let problem = Problem::failed("port", "closed\u{1b}").because("in use");
         let finding = problem.fix("stop it").run("kill 7").into();
         assert_eq!(
-            line(&finding, &Output::buffer()),
+            format_finding(&finding, &Output::buffer()),
             "✗ port     closed\\u{1b}: in use → stop it: kill 7"
         );
         let finding = Finding::ok("a", "b");
-        assert_eq!(line(&finding, &Output::buffer()), "✓ a        b");
+        assert_eq!(format_finding(&finding, &Output::buffer()), "✓ a        b");
     }
 
     #[test]
@@ -129,7 +129,7 @@ mod tests {
         let mut output = Output::buffer();
         output.width = 40;
         let findings = [problem.clone().fix("publish it").into(), problem.into()];
-        let items = findings.map(|finding| line(&finding, &output));
+        let items = findings.map(|finding| format_finding(&finding, &output));
         output.lines(&items).unwrap();
         expect_test::expect![[r#"
             ✗ services  port 80 is closed

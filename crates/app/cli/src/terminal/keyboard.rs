@@ -35,11 +35,13 @@ impl KeyDecoder {
         let (next, key) = match (*self, byte) {
             (_, ESCAPE) => (Self::Escaped, None),
             (Self::Escaped, b'[' | b'O') => (Self::InSequence(None), None),
-            (Self::Idle | Self::Escaped, _) => (Self::Idle, Some(plain(byte))),
+            (Self::Idle | Self::Escaped, _) => (Self::Idle, Some(decode_plain_key(byte))),
             (Self::InSequence(first), b'0'..=b'?') => {
                 (Self::InSequence(first.or(Some(byte))), None)
             }
-            (Self::InSequence(first), _) => (Self::Idle, cursor(first, byte).map(Key::Scroll)),
+            (Self::InSequence(first), _) => {
+                (Self::Idle, decode_cursor_key(first, byte).map(Key::Scroll))
+            }
         };
         *self = next;
         key
@@ -47,7 +49,7 @@ impl KeyDecoder {
 }
 
 /// Maps a plain byte to a key. The scroll keys are those of `less`.
-fn plain(byte: u8) -> Key {
+fn decode_plain_key(byte: u8) -> Key {
     Key::Scroll(match byte {
         b'k' => Scroll::Up,
         b'j' => Scroll::Down,
@@ -59,7 +61,7 @@ fn plain(byte: u8) -> Key {
     })
 }
 
-fn cursor(parameter: Option<u8>, last: u8) -> Option<Scroll> {
+fn decode_cursor_key(parameter: Option<u8>, last: u8) -> Option<Scroll> {
     match (parameter, last) {
         (_, b'A') => Some(Scroll::Up),
         (_, b'B') => Some(Scroll::Down),

@@ -11,7 +11,7 @@ use sys::lock;
 const DEFAULT_HEIGHT: usize = 24;
 
 /// The number of live lines on the screen; `None` while no command draws any.
-static DRAWN: Mutex<Option<usize>> = Mutex::new(None);
+static LIVE_LINE_COUNT: Mutex<Option<usize>> = Mutex::new(None);
 
 /// The number of lines that can be redrawn. The cursor rests in the line below them.
 pub(crate) fn lines_max() -> usize {
@@ -27,22 +27,22 @@ pub(crate) fn lines_max() -> usize {
 /// Replaces the live lines. They must be free of control characters, and narrower than the
 /// terminal: one that wraps cannot be erased.
 pub(crate) fn draw(lines: &[String]) {
-    let mut drawn = lock(&DRAWN);
-    replace(drawn.unwrap_or_default(), lines);
+    let mut drawn = lock(&LIVE_LINE_COUNT);
+    overwrite_lines(drawn.unwrap_or_default(), lines);
     *drawn = Some(lines.len());
 }
 
 /// Erases the live lines and stops drawing them.
 pub(crate) fn close() {
-    let mut drawn = lock(&DRAWN);
-    replace(drawn.take().unwrap_or_default(), &[]);
+    let mut drawn = lock(&LIVE_LINE_COUNT);
+    overwrite_lines(drawn.take().unwrap_or_default(), &[]);
 }
 
 /// Erases the live lines, and keeps them from being redrawn while `write` runs.
 pub(super) fn with_lines_hidden<T>(write: impl FnOnce() -> T) -> T {
-    let mut drawn = lock(&DRAWN);
+    let mut drawn = lock(&LIVE_LINE_COUNT);
     match &mut *drawn {
-        Some(count) => replace(std::mem::take(count), &[]),
+        Some(count) => overwrite_lines(std::mem::take(count), &[]),
         // Without live lines, release the lock, so that a blocked stdout does not block stderr or
         // vice versa.
         None => drop(drawn),
@@ -50,7 +50,7 @@ pub(super) fn with_lines_hidden<T>(write: impl FnOnce() -> T) -> T {
     write()
 }
 
-fn replace(count: usize, lines: &[String]) {
+fn overwrite_lines(count: usize, lines: &[String]) {
     if count == 0 && lines.is_empty() {
         return;
     }

@@ -18,13 +18,13 @@ use super::{
     live,
     table::Table,
     text::{printable, printable_json, printable_message},
-    wrap::wrapped,
+    wrap::wrap_to_width,
 };
 
 /// Width of a terminal that reports none, such as a serial line.
 const DEFAULT_WIDTH: usize = 80;
 /// Interval between checks whether the reader has closed the output.
-const CLOSED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const STDOUT_CLOSED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Colours for terminals, by their ANSI codes. They only repeat information that the text has, too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +111,11 @@ impl Output {
 
     /// Returns the text for an instance's status. A pipe gets the API's value, which scripts search
     /// for.
-    pub(crate) fn status<'a>(&self, status: &'a InstanceStatus, is_host_dead: bool) -> &'a str {
+    pub(crate) fn status_text<'a>(
+        &self,
+        status: &'a InstanceStatus,
+        is_host_dead: bool,
+    ) -> &'a str {
         match self.is_terminal() {
             true => status.display_name(is_host_dead),
             false => status.as_str(),
@@ -127,7 +131,12 @@ impl Output {
     }
 
     /// Formats a list of hosts after a label; `None` if it is empty.
-    pub(crate) fn hosts(&self, colour: Colour, label: &str, hosts: &[String]) -> Option<String> {
+    pub(crate) fn format_host_list(
+        &self,
+        colour: Colour,
+        label: &str,
+        hosts: &[String],
+    ) -> Option<String> {
         let hosts: Vec<String> = hosts.iter().map(|host| printable(host)).collect();
         (!hosts.is_empty()).then(|| self.paint(colour, &format!("{label} {}", hosts.join(", "))))
     }
@@ -140,7 +149,7 @@ impl Output {
         &mut self,
         items: impl IntoIterator<Item = &'a T>,
     ) -> Result<(), Error> {
-        let lines = |item: &T| wrapped(item.as_ref(), self.width) + "\n";
+        let lines = |item: &T| wrap_to_width(item.as_ref(), self.width) + "\n";
         self.write(&String::from_iter(items.into_iter().map(lines)))
     }
 
@@ -149,7 +158,7 @@ impl Output {
     }
 
     /// Writes clap's help or error text.
-    pub fn styled(&mut self, text: &StyledStr) -> Result<(), Error> {
+    pub fn write_styled(&mut self, text: &StyledStr) -> Result<(), Error> {
         match self.colours {
             true => self.lines(text.ansi().to_string().lines()),
             false => self.lines(text.to_string().lines()),
@@ -189,7 +198,7 @@ pub(crate) async fn stdout_closed() {
     while poll(&mut polled, Some(&at_once)).is_err()
         || !polled[0].revents().contains(PollFlags::ERR)
     {
-        tokio::time::sleep(CLOSED_CHECK_INTERVAL).await;
+        tokio::time::sleep(STDOUT_CLOSED_POLL_INTERVAL).await;
     }
 }
 
@@ -201,9 +210,9 @@ pub(crate) fn print_message(text: &str) {
 
 /// Messages of a command that runs in a loop. Each is printed only once for as long as it applies.
 #[derive(Debug, Default)]
-pub(crate) struct Notices(pub(crate) BTreeSet<String>);
+pub(crate) struct RecurringMessages(pub(crate) BTreeSet<String>);
 
-impl Notices {
+impl RecurringMessages {
     /// Replaces the messages, and prints the new ones.
     pub(crate) fn set(&mut self, messages: impl IntoIterator<Item = String>) {
         let previous = std::mem::replace(&mut self.0, messages.into_iter().collect());

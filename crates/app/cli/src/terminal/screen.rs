@@ -16,13 +16,13 @@ use super::{
     live,
     output::Output,
     viewport::{Frame, Viewport},
-    wrap::wrapped,
+    wrap::wrap_to_width,
 };
 
 /// Switches to the alternate screen without a cursor, and back.
-const ENTER: &str = "\u{1b}[?1049h\u{1b}[?25l";
-const LEAVE: &str = "\u{1b}[?25h\u{1b}[?1049l";
-const HOME: &str = "\u{1b}[H";
+const ENTER_ALTERNATE_SCREEN: &str = "\u{1b}[?1049h\u{1b}[?25l";
+const LEAVE_ALTERNATE_SCREEN: &str = "\u{1b}[?25h\u{1b}[?1049l";
+const CURSOR_HOME: &str = "\u{1b}[H";
 const CLEAR_LINE: &str = "\u{1b}[2K";
 const CLEAR_BELOW: &str = "\u{1b}[J";
 
@@ -68,7 +68,7 @@ impl Screen {
         // Disable Ctrl-Z: a suspended process would leave the shell on the alternate screen.
         modes.special_codes[SpecialCodeIndex::VSUSP] = 0;
         tcsetattr(io::stdin(), OptionalActions::Now, &modes).ok()?;
-        Output::stdout().write(ENTER).ok()?;
+        Output::stdout().write(ENTER_ALTERNATE_SCREEN).ok()?;
         // Use a thread, not a blocking task: at shutdown the runtime would wait for one more key.
         std::thread::spawn(move || {
             let mut keyboard = KeyDecoder::default();
@@ -90,13 +90,17 @@ impl Screen {
             head: wrap_lines(&head, width),
             rows: rows.iter().map(|row| wrap_lines(row, width)).collect(),
         };
-        let lines = self.viewport.lines(frame, height).into_iter().take(height);
+        let lines = self
+            .viewport
+            .visible_lines(frame, height)
+            .into_iter()
+            .take(height);
         let text = String::from_iter(lines.map(|line| format!("{CLEAR_LINE}{line}\n")));
-        output.write(&format!("{HOME}{text}{CLEAR_BELOW}"))
+        output.write(&format!("{CURSOR_HOME}{text}{CLEAR_BELOW}"))
     }
 
     /// Waits for the user. Cancel safe.
-    pub(crate) async fn input(&mut self) -> Input {
+    pub(crate) async fn next_input(&mut self) -> Input {
         let key = tokio::select! {
             key = self.keys_rx.recv() => key,
             _ = self.resize.recv() => return Input::Redraw,
@@ -116,14 +120,14 @@ impl Screen {
 
 /// Wraps items to the terminal's width, and returns the resulting lines.
 fn wrap_lines(items: &[String], width: usize) -> Vec<String> {
-    let text = String::from_iter(items.iter().map(|item| wrapped(item, width) + "\n"));
+    let text = String::from_iter(items.iter().map(|item| wrap_to_width(item, width) + "\n"));
     text.lines().map(str::to_owned).collect()
 }
 
 impl Drop for Screen {
     fn drop(&mut self) {
         // Ignore errors: they mean that the terminal is gone.
-        let _ = Output::stdout().write(LEAVE);
+        let _ = Output::stdout().write(LEAVE_ALTERNATE_SCREEN);
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.modes);
     }
 }

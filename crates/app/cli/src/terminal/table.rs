@@ -3,9 +3,9 @@
 use super::{text::printable, wrap::display_width};
 
 /// Placeholder for an empty cell, so that scripts that split on whitespace find every column.
-const EMPTY: &str = "-";
+const EMPTY_CELL: &str = "-";
 /// Number of spaces between columns.
-const GAP: usize = 2;
+const COLUMN_GAP: usize = 2;
 
 /// Rows below a heading; cells are made printable here, so that no caller can forget it.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl Table {
 
     /// Gives the columns with these headings priority in a narrow terminal. By default, the
     /// leftmost have it.
-    pub(crate) fn prefer(&mut self, headings: &[&str]) {
+    pub(crate) fn prioritise_columns(&mut self, headings: &[&str]) {
         self.priority.sort_by_key(|column| {
             let heading = &self.rows[0][*column];
             let position = headings.iter().position(|preferred| preferred == heading);
@@ -37,7 +37,7 @@ impl Table {
     /// Adds a row, with a cell for each heading.
     pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = impl AsRef<str>>) {
         let cells = cells.into_iter().map(|cell| match cell.as_ref() {
-            "" => EMPTY.to_owned(),
+            "" => EMPTY_CELL.to_owned(),
             cell => printable(cell),
         });
         self.rows.push(cells.collect());
@@ -58,23 +58,25 @@ impl Table {
     /// heading.
     pub(crate) fn lines_by_row(&self, width: usize) -> Vec<Vec<String>> {
         let widest = |column| {
-            self.cells(column)
+            self.column_cells(column)
                 .map(display_width)
                 .max()
                 .unwrap_or_default()
         };
         let widths = Vec::from_iter((0..self.priority.len()).map(widest));
-        let (aligned, folded) = self.layout(&widths, width);
+        let (aligned, folded) = self.split_columns(&widths, width);
         let mut rows = Vec::new();
         for (index, row) in self.rows.iter().enumerate() {
             let mut line = String::new();
             for &column in &aligned {
                 line.push_str(&row[column]);
-                line.push_str(&" ".repeat(widths[column] + GAP - display_width(&row[column])));
+                line.push_str(
+                    &" ".repeat(widths[column] + COLUMN_GAP - display_width(&row[column])),
+                );
             }
             let mut lines = vec![line.trim_end().to_owned()];
             if index > 0 {
-                lines.extend(self.below(row, &folded, width));
+                lines.extend(self.folded_lines(row, &folded, width));
             }
             rows.push(lines);
         }
@@ -83,14 +85,18 @@ impl Table {
 
     /// Returns the columns that fit on a row's line, and those that are folded below it, both from
     /// left to right.
-    fn layout(&self, widths: &[usize], width: usize) -> (Vec<usize>, Vec<usize>) {
+    fn split_columns(&self, widths: &[usize], width: usize) -> (Vec<usize>, Vec<usize>) {
         let fit = |visible: &[usize]| {
-            let needed: usize = visible.iter().map(|column| widths[*column] + GAP).sum();
-            needed - GAP <= width
+            let needed: usize = visible
+                .iter()
+                .map(|column| widths[*column] + COLUMN_GAP)
+                .sum();
+            needed - COLUMN_GAP <= width
         };
         let mut aligned = self.priority.clone();
         if !fit(&aligned) {
-            aligned.retain(|column| *column == 0 || self.cells(*column).skip(1).any(has_value));
+            aligned
+                .retain(|column| *column == 0 || self.column_cells(*column).skip(1).any(has_value));
         }
         let count = (2..=aligned.len()).rfind(|count| fit(&aligned[..*count]));
         let mut folded = aligned.split_off(count.unwrap_or(1));
@@ -100,12 +106,12 @@ impl Table {
     }
 
     /// Formats the values of a row in the `folded` columns, each after its heading.
-    fn below(&self, row: &[String], folded: &[usize], width: usize) -> Vec<String> {
+    fn folded_lines(&self, row: &[String], folded: &[usize], width: usize) -> Vec<String> {
         let mut lines: Vec<String> = Vec::new();
         for &column in folded.iter().filter(|column| has_value(&row[**column])) {
             let value = format!("{}: {}", self.rows[0][column].to_lowercase(), row[column]);
             match lines.last_mut() {
-                Some(line) if display_width(line) + GAP + display_width(&value) <= width => {
+                Some(line) if display_width(line) + COLUMN_GAP + display_width(&value) <= width => {
                     line.push_str(&format!("; {value}"));
                 }
                 _ => lines.push(format!("    {value}")),
@@ -114,13 +120,13 @@ impl Table {
         lines
     }
 
-    fn cells(&self, column: usize) -> impl Iterator<Item = &str> {
+    fn column_cells(&self, column: usize) -> impl Iterator<Item = &str> {
         self.rows.iter().map(move |row| row[column].as_str())
     }
 }
 
 fn has_value(cell: &str) -> bool {
-    cell != EMPTY && cell != "0"
+    cell != EMPTY_CELL && cell != "0"
 }
 
 #[cfg(test)]

@@ -1,20 +1,20 @@
 //! Formatting for terminals: sanitised text from the network, ages and durations. No I/O.
 
-pub(crate) use api::durations::{age, format_millis};
+pub(crate) use api::durations::{format_age, format_millis};
+use problem::printable::escape_and_truncate;
 pub(crate) use problem::printable::escape_message as printable_message;
-use problem::printable::escaped;
 pub(crate) use sys::text::format_timestamp_millis;
 
 /// Maximum number of characters printed from one untrusted text. A name from the network could
 /// otherwise be as long as a whole catalog record.
-const CHARS_MAX: usize = 400;
+const PRINTED_CHARS_MAX: usize = 400;
 /// Maximum number of names in a sentence.
-const NAMED_MAX: usize = 5;
+const NAMES_PER_SENTENCE_MAX: usize = 5;
 
 /// Escapes all characters that could move a cursor, change colours, or hide or reorder text, such
 /// as `\u{1b}`. The result is on one line and of bounded length.
 pub(crate) fn printable(text: &str) -> String {
-    escaped(text, CHARS_MAX)
+    escape_and_truncate(text, PRINTED_CHARS_MAX)
 }
 
 /// Like [`printable`], for a whole line of a program's log. Keeps tabs, and strips the escape
@@ -33,7 +33,7 @@ pub(crate) fn printable_log(line: &str) -> String {
     let columns: Vec<_> = states
         .join(" ")
         .split('\t')
-        .map(|column| escaped(column, usize::MAX))
+        .map(|column| escape_and_truncate(column, usize::MAX))
         .collect();
     columns.join("\t")
 }
@@ -54,7 +54,10 @@ pub(crate) fn printable_json(document: &str) -> String {
 
 /// Lists the first few names, made printable, and the number of the others.
 pub(crate) fn abbreviated_list(names: &[String]) -> String {
-    sys::text::format_list_up_to(names.iter().map(|name| printable(name)), NAMED_MAX)
+    sys::text::format_list_up_to(
+        names.iter().map(|name| printable(name)),
+        NAMES_PER_SENTENCE_MAX,
+    )
 }
 
 /// Formats a number with two or more significant digits.
@@ -99,7 +102,10 @@ mod tests {
         ] {
             assert_eq!(printable(text), expected);
         }
-        assert_eq!(printable(&"x".repeat(1000)).chars().count(), CHARS_MAX + 1);
+        assert_eq!(
+            printable(&"x".repeat(1000)).chars().count(),
+            PRINTED_CHARS_MAX + 1
+        );
     }
 
     #[test]
@@ -124,7 +130,7 @@ mod tests {
             ("0001-01-01T00:00:00Z", "-"),
             ("soon", "-"),
         ] {
-            assert_eq!(age(then, now), expected, "{then}");
+            assert_eq!(format_age(then, now), expected, "{then}");
         }
         assert_eq!(format_millis(3.7), "4 ms");
         assert_eq!(format_millis(86_400_000.0), "24 h");

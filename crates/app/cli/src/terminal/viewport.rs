@@ -33,13 +33,13 @@ impl Viewport {
     }
 
     /// Returns at most `height` lines. If rows are missing, the last line says so.
-    pub(crate) fn lines(&mut self, frame: Frame, height: usize) -> Vec<String> {
+    pub(crate) fn visible_lines(&mut self, frame: Frame, height: usize) -> Vec<String> {
         let Frame { head, rows } = frame;
         if head.len() + rows.iter().map(Vec::len).sum::<usize>() <= height {
             self.first = 0;
             return [head, rows.concat()].concat();
         }
-        let mut lines = shortened(head, height / 2);
+        let mut lines = truncate_header(head, height / 2);
         let room = height.saturating_sub(lines.len() + 1);
         let last_page = rows
             .len()
@@ -72,7 +72,7 @@ fn rows_that_fit<'a>(rows: impl Iterator<Item = &'a Vec<String>>, mut room: usiz
 
 /// Truncates a header that would leave no space for the rows. Its last line stays: it has the
 /// column headings.
-fn shortened(mut head: Vec<String>, height: usize) -> Vec<String> {
+fn truncate_header(mut head: Vec<String>, height: usize) -> Vec<String> {
     if head.len() > height.max(3) {
         let cut = height.max(3) - 2..head.len() - 1;
         let notice = format!("({} more lines need a taller window)", cut.len());
@@ -109,7 +109,7 @@ mod tests {
         ];
         let drawings = scrolls.map(|scroll| {
             viewport.scroll(scroll);
-            viewport.lines(frame("H", &rows), 5).join("|")
+            viewport.visible_lines(frame("H", &rows), 5).join("|")
         });
         expect![[r#"
             H|a|b|B|rows 1 to 2 of 6   ↑ ↓ space: scroll
@@ -119,12 +119,15 @@ mod tests {
             H|d|e|rows 4 to 5 of 6   ↑ ↓ space: scroll
             H|a|b|B|rows 1 to 2 of 6   ↑ ↓ space: scroll"#]]
         .assert_eq(&drawings.join("\n"));
-        assert_eq!(viewport.lines(frame("H", &rows), 9).concat(), "HabBcdefF");
+        assert_eq!(
+            viewport.visible_lines(frame("H", &rows), 9).concat(),
+            "HabBcdefF"
+        );
     }
 
     #[test]
     fn long_head_leaves_room_for_rows() {
-        let lines = Viewport::default().lines(frame("1234567H", &["a", "b", "c", "d"]), 8);
+        let lines = Viewport::default().visible_lines(frame("1234567H", &["a", "b", "c", "d"]), 8);
         let expected = "1|2|(5 more lines need a taller window)|H|a|b|c|rows 1 to 3 of 4";
         assert!(lines.join("|").starts_with(expected), "{lines:?}");
     }
@@ -133,7 +136,7 @@ mod tests {
     fn tiny_terminal_causes_no_panic() {
         for height in 0..4 {
             for rows in [&[][..], &["aA", "b"]] {
-                let lines = Viewport::default().lines(frame("12345", rows), height);
+                let lines = Viewport::default().visible_lines(frame("12345", rows), height);
                 assert_eq!(lines[0], "1");
             }
         }

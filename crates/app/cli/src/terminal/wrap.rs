@@ -7,7 +7,7 @@ use unicode_width::UnicodeWidthChar as _;
 /// control characters are escaped.
 pub(crate) const COMMAND_MARKER: char = '\u{1}';
 /// End of a line that a shell joins with the next one.
-const CONTINUED: &str = " \\";
+const SHELL_CONTINUATION: &str = " \\";
 
 /// Breaks an item into lines of at most `width` columns; only a single word may be wider. Without a
 /// limit, the item stays as it is.
@@ -15,7 +15,7 @@ const CONTINUED: &str = " \\";
 /// Each further paragraph of the item starts a line at the hanging indent. Text between backticks
 /// stays on one line if it fits, and is otherwise broken like a [`COMMAND_MARKER`]: between shell
 /// words, with a backslash.
-pub(crate) fn wrapped(item: &str, width: usize) -> String {
+pub(crate) fn wrap_to_width(item: &str, width: usize) -> String {
     if width == usize::MAX || (display_width(item) <= width && !item.contains('\n')) {
         return item.to_owned();
     }
@@ -29,8 +29,8 @@ pub(crate) fn wrapped(item: &str, width: usize) -> String {
             filler.start_line(0);
         }
         match paragraph.strip_prefix(COMMAND_MARKER) {
-            Some(command) => filler.command(command),
-            None => filler.prose(paragraph),
+            Some(command) => filler.push_command(command),
+            None => filler.push_prose(paragraph),
         }
     }
     filler.text
@@ -68,7 +68,7 @@ struct LineFiller {
 }
 
 impl LineFiller {
-    fn prose(&mut self, paragraph: &str) {
+    fn push_prose(&mut self, paragraph: &str) {
         let has_pairs = paragraph.matches('`').count().is_multiple_of(2);
         let mut is_quoted = false;
         let words = paragraph.split_inclusive(|char| {
@@ -83,16 +83,16 @@ impl LineFiller {
                 self.start_line(if is_long_command { 0 } else { needed });
             }
             if is_long_command {
-                self.command(word);
+                self.push_command(word);
             } else {
                 self.text.push_str(word);
             }
         }
     }
 
-    fn command(&mut self, command: &str) {
+    fn push_command(&mut self, command: &str) {
         for (index, word) in shell_words(command).enumerate() {
-            let needed = display_width(word.trim_end()) + CONTINUED.len();
+            let needed = display_width(word.trim_end()) + SHELL_CONTINUATION.len();
             if !self.fits(needed) && word != " " {
                 self.text.extend((index > 0).then_some('\\'));
                 self.start_line(needed);
@@ -156,7 +156,7 @@ mod tests {
             "run `sidecar drain cccc1111 --timeout 10m0s --addr 10.0.0.2` there",
             "網路網路網路網路 網路網路網路網路",
         ];
-        let lines = items.map(|item| wrapped(item, 30).trim_end().replace('\u{1b}', "^"));
+        let lines = items.map(|item| wrap_to_width(item, 30).trim_end().replace('\u{1b}', "^"));
         expect![[r#"
             fits as it is:    30 columns
             sidecar: cannot reach the
@@ -207,7 +207,7 @@ mod tests {
             width in 1_usize..100,
         ) {
             let item = format!("step  text\n{COMMAND_MARKER}{}", shell_words::join(&words));
-            let text = wrapped(&item, width);
+            let text = wrap_to_width(&item, width);
             let (_, command) = text.split_once("text\n").unwrap();
             prop_assert_eq!(shell_words::split(&command.replace("\\\n", "")).unwrap(), words);
             prop_assert!(width < 40 || text.lines().all(|line| display_width(line) <= width), "{text}");

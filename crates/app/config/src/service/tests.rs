@@ -55,7 +55,7 @@ fn mistakes_are_named_by_their_line_and_without_the_key() {
         let problems = settings.problems(outcome.as_ref().err().map_or(&[], Vec::as_slice));
         let printed = format!(
             "{problems:?} {:?}",
-            outcome.map(|config| (config.lines(), config.warnings))
+            outcome.map(|config| (config.display_lines(), config.warnings))
         );
         assert!(!printed.contains(&token[12..40]), "{text}");
         report.push_str(&format!("{text:?}\n"));
@@ -136,9 +136,9 @@ fn changes_since_the_start_include_secrets_and_removed_lines() {
         ("SIDECAR_REGION", "b"),
     ]);
     let token = "SIDECAR_API_TOKEN (file, line 2)";
-    assert_eq!(settings.changes(&running, false), [token]);
+    assert_eq!(settings.changed_settings(&running, false), [token]);
     assert_eq!(
-        settings.changes(&running, true),
+        settings.changed_settings(&running, true),
         ["SIDECAR_REGION (removed)", token]
     );
 }

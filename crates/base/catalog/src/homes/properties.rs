@@ -121,7 +121,7 @@ impl Cluster {
         };
         let before = self.tables[at].clone();
         self.tables[at]
-            .decide(DB, Some(HOSTS[home]), occasion)
+            .record_decision(DB, Some(HOSTS[home]), occasion)
             .unwrap();
         // Repeating the current home records no decision.
         if self.tables[at] != before {

@@ -16,7 +16,7 @@ fn after(homes: &Homes, hosts: &[&str], members: usize) -> Homes {
     let mut homes = homes.clone();
     for host in hosts {
         let occasion = occasion(HomeReason::Command, members);
-        homes.decide(DB, Some(host), occasion).unwrap();
+        homes.record_decision(DB, Some(host), occasion).unwrap();
     }
     homes
 }
@@ -24,7 +24,7 @@ fn after(homes: &Homes, hosts: &[&str], members: usize) -> Homes {
 fn first_start(host: &str, members: usize) -> Homes {
     let mut homes = Homes::default();
     let occasion = occasion(HomeReason::FirstStart, members);
-    homes.decide(DB, Some(host), occasion).unwrap();
+    homes.record_decision(DB, Some(host), occasion).unwrap();
     homes
 }
 
@@ -47,7 +47,7 @@ fn home_and_rivals(homes: &Homes) -> (&str, Vec<&str>) {
 #[test]
 fn returning_host_learns_of_the_later_decision_without_a_conflict() {
     let old = first_start("z", 3);
-    let many = ["a", "b"].repeat(DECISIONS_MAX);
+    let many = ["a", "b"].repeat(DECISIONS_PER_SERVICE_MAX);
     for moves in [&["b"][..], &many] {
         let homes = merged(&old, &after(&old, moves, 2));
         assert_eq!(home_and_rivals(&homes), ("b", vec![]));
@@ -86,10 +86,10 @@ fn same_choice_on_several_hosts_is_one_decision() {
 fn host_of_another_cluster_does_not_bring_its_namesake() {
     let cluster = first_start("a", 3);
     let mut stranger = after(&first_start("x", 1), &["y", "x"], 1);
-    stranger.adopt(&cluster);
+    stranger.merge_on_cluster_join(&cluster);
     assert_eq!(stranger, cluster);
     let mut relative = after(&cluster, &["b"], 1);
-    relative.adopt(&cluster);
+    relative.merge_on_cluster_join(&cluster);
     assert_eq!(relative.host_of(DB), Some("b"));
 }
 
@@ -99,11 +99,16 @@ fn full_table_refuses_a_service_until_a_home_is_forgotten() {
     let mut homes = Homes::default();
     for number in 0..HOMES_MAX {
         let service = format!("p{number}/db");
-        homes.decide(&service, Some("a"), occasion).unwrap();
+        homes
+            .record_decision(&service, Some("a"), occasion)
+            .unwrap();
     }
-    assert_eq!(homes.decide(DB, Some("a"), occasion), Err(HomeError::Full));
-    homes.decide("p7/db", None, occasion).unwrap();
-    homes.decide(DB, Some("a"), occasion).unwrap();
+    assert_eq!(
+        homes.record_decision(DB, Some("a"), occasion),
+        Err(HomeError::Full)
+    );
+    homes.record_decision("p7/db", None, occasion).unwrap();
+    homes.record_decision(DB, Some("a"), occasion).unwrap();
     assert_eq!(homes.iter().count(), HOMES_MAX);
 }
 
@@ -127,7 +132,7 @@ fn table_of_a_peer_is_ordered_and_cleaned() {
 fn origin_survives_an_agent_that_drops_it() {
     let mut homes = Homes::default();
     homes
-        .decide("shop/db", Some("b"), occasion(HomeReason::Move, 2))
+        .record_decision("shop/db", Some("b"), occasion(HomeReason::Move, 2))
         .unwrap();
     let text = serde_json::to_string(&homes)
         .unwrap()

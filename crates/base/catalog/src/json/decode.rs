@@ -32,7 +32,7 @@ pub enum DecodeError {
 /// # Errors
 /// When the text is not a JSON object, a field has another type, or validation fails.
 pub fn decode_service(bytes: &[u8]) -> Result<Service, DecodeError> {
-    service(&value(bytes)?)
+    service_from_json(&parse_json_lossy(bytes)?)
 }
 
 /// Reads the records of a state document and ignores the document's own names, timestamps and map
@@ -41,19 +41,19 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, DecodeError> {
 /// # Errors
 /// When the document itself is not a JSON object of servers.
 pub fn decode_state(bytes: &[u8]) -> Result<Vec<Result<Service, DecodeError>>, DecodeError> {
-    let document = value(bytes)?;
-    let Some(servers) = lookup(object("state", &document)?, "Servers") else {
+    let document = parse_json_lossy(bytes)?;
+    let Some(servers) = find_field(expect_object("state", &document)?, "Servers") else {
         return Ok(Vec::new());
     };
     let mut records = Vec::new();
-    for server in object("Servers", servers)?.values() {
+    for server in expect_object("Servers", servers)?.values() {
         let services = server
             .as_object()
-            .and_then(|server| lookup(server, "Services"));
+            .and_then(|server| find_field(server, "Services"));
         let Some(services) = services.and_then(Value::as_object) else {
             continue;
         };
-        records.extend(services.values().map(service));
+        records.extend(services.values().map(service_from_json));
     }
     Ok(records)
 }
@@ -64,20 +64,20 @@ pub fn decode_state(bytes: &[u8]) -> Result<Vec<Result<Service, DecodeError>>, D
 /// # Errors
 /// When the text is not a JSON array.
 pub fn decode_records(bytes: &[u8]) -> Result<Vec<Result<Service, DecodeError>>, DecodeError> {
-    match value(bytes)? {
-        Value::Array(records) => Ok(records.iter().map(service).collect()),
+    match parse_json_lossy(bytes)? {
+        Value::Array(records) => Ok(records.iter().map(service_from_json).collect()),
         other => Err(shape_error("records", &other, "an array")),
     }
 }
 
 /// Parses JSON. Invalid UTF-8 becomes U+FFFD, as in Go: one peer's odd label must not make a whole
 /// state document unreadable.
-fn value(bytes: &[u8]) -> Result<Value, DecodeError> {
+fn parse_json_lossy(bytes: &[u8]) -> Result<Value, DecodeError> {
     Ok(serde_json::from_str(&String::from_utf8_lossy(bytes))?)
 }
 
 /// A field by exact name, else by name without regard to case; `null` counts as absent.
-fn lookup<'a>(map: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
+fn find_field<'a>(map: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
     map.get(name)
         .or_else(|| {
             map.iter()
@@ -87,7 +87,7 @@ fn lookup<'a>(map: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
         .filter(|value| !value.is_null())
 }
 
-fn object<'a>(
+fn expect_object<'a>(
     field: &'static str,
     value: &'a Value,
 ) -> Result<&'a Map<String, Value>, DecodeError> {
@@ -109,16 +109,16 @@ fn shape_error(field: &'static str, value: &Value, expected: &'static str) -> De
     }
 }
 
-fn text(map: &Map<String, Value>, field: &'static str) -> Result<String, DecodeError> {
-    match lookup(map, field) {
+fn string_field(map: &Map<String, Value>, field: &'static str) -> Result<String, DecodeError> {
+    match find_field(map, field) {
         None => Ok(String::new()),
         Some(Value::String(text)) => Ok(text.clone()),
         Some(other) => Err(shape_error(field, other, "a string")),
     }
 }
 
-fn integer(map: &Map<String, Value>, field: &'static str) -> Result<i64, DecodeError> {
-    match lookup(map, field) {
+fn integer_field(map: &Map<String, Value>, field: &'static str) -> Result<i64, DecodeError> {
+    match find_field(map, field) {
         None => Ok(0),
         Some(value) => value
             .as_i64()
@@ -126,39 +126,42 @@ fn integer(map: &Map<String, Value>, field: &'static str) -> Result<i64, DecodeE
     }
 }
 
-fn port_number(map: &Map<String, Value>, field: &'static str) -> Result<u16, DecodeError> {
-    let number = integer(map, field)?;
+fn port_number_field(map: &Map<String, Value>, field: &'static str) -> Result<u16, DecodeError> {
+    let number = integer_field(map, field)?;
     u16::try_from(number).map_err(|_| shape_error(field, &number.into(), "a port from 0 to 65535"))
 }
 
-fn time(map: &Map<String, Value>, field: &'static str) -> Result<Timestamp, DecodeError> {
-    let Some(value) = lookup(map, field) else {
+fn timestamp_field(
+    map: &Map<String, Value>,
+    field: &'static str,
+) -> Result<Timestamp, DecodeError> {
+    let Some(value) = find_field(map, field) else {
         return Ok(Timestamp::go_zero());
     };
     let parsed = value.as_str().and_then(|text| text.parse().ok());
     parsed.ok_or_else(|| shape_error(field, value, "an RFC 3339 time"))
 }
 
-fn service(value: &Value) -> Result<Service, DecodeError> {
-    let map = object("Service", value)?;
-    let mut ports = port_list(map, "Ports", PortAccess::Public)?;
+fn service_from_json(value: &Value) -> Result<Service, DecodeError> {
+    let map = expect_object("Service", value)?;
+    let mut ports = port_list_field(map, "Ports", PortAccess::Public)?;
     let traits = ports.as_mut().and_then(Tags::take_from);
     let traits = traits.unwrap_or_else(|| tags_from_field(map));
-    if let Some(private) = port_list(map, "PrivatePorts", PortAccess::Local)? {
+    if let Some(private) = port_list_field(map, "PrivatePorts", PortAccess::Local)? {
         ports.get_or_insert_default().extend(private);
     }
     let service = Service {
-        id: text(map, "ID")?,
-        name: text(map, "Name")?,
-        image: text(map, "Image")?,
-        created: time(map, "Created")?,
-        hostname: text(map, "Hostname")?,
+        id: string_field(map, "ID")?,
+        name: string_field(map, "Name")?,
+        image: string_field(map, "Image")?,
+        created: timestamp_field(map, "Created")?,
+        hostname: string_field(map, "Hostname")?,
         ports,
-        updated: time(map, "Updated")?,
-        proxy_mode: text(map, "ProxyMode")?,
-        status: Status::from_wire(integer(map, "Status")?),
-        weight: weight(map),
-        locality: locality(map),
+        updated: timestamp_field(map, "Updated")?,
+        proxy_mode: string_field(map, "ProxyMode")?,
+        status: Status::from_wire(integer_field(map, "Status")?),
+        weight: weight_field(map),
+        locality: locality_field(map),
         traits,
     };
     service.validate()?;
@@ -167,46 +170,46 @@ fn service(value: &Value) -> Result<Service, DecodeError> {
 
 /// Reads the weight. An invalid one becomes `None`, which is better than rejecting the whole
 /// record.
-fn weight(map: &Map<String, Value>) -> Option<u8> {
-    let number = lookup(map, "Weight")?.as_u64()?;
+fn weight_field(map: &Map<String, Value>) -> Option<u8> {
+    let number = find_field(map, "Weight")?.as_u64()?;
     u8::try_from(number).ok().filter(|weight| *weight > 0)
 }
 
 /// Reads the locality policy. An unknown one becomes `None`, like an invalid weight.
-fn locality(map: &Map<String, Value>) -> Option<LocalityPolicy> {
-    let text = lookup(map, "Locality")?.as_str()?;
+fn locality_field(map: &Map<String, Value>) -> Option<LocalityPolicy> {
+    let text = find_field(map, "Locality")?.as_str()?;
     LocalityPolicy::parse(text).ok().flatten()
 }
 
 fn tags_from_field(map: &Map<String, Value>) -> Tags {
-    let words = lookup(map, "Traits").and_then(Value::as_str);
+    let words = find_field(map, "Traits").and_then(Value::as_str);
     Tags(words.unwrap_or_default().into())
 }
 
-fn port_list(
+fn port_list_field(
     map: &Map<String, Value>,
     field: &'static str,
     access: PortAccess,
 ) -> Result<Option<Vec<Port>>, DecodeError> {
-    match lookup(map, field) {
+    match find_field(map, field) {
         None => Ok(None),
         Some(Value::Array(entries)) => entries
             .iter()
-            .map(|entry| port(entry, access))
+            .map(|entry| port_from_json(entry, access))
             .collect::<Result<_, _>>()
             .map(Some),
         Some(other) => Err(shape_error(field, other, "an array")),
     }
 }
 
-fn port(value: &Value, access: PortAccess) -> Result<Port, DecodeError> {
-    let map = object("Port", value)?;
+fn port_from_json(value: &Value, access: PortAccess) -> Result<Port, DecodeError> {
+    let map = expect_object("Port", value)?;
     Ok(Port::from_gossip_entry(Port {
-        kind: text(map, "Type")?,
-        port: port_number(map, "Port")?,
-        service_port: port_number(map, "ServicePort")?,
-        ip: text(map, "IP")?,
+        kind: string_field(map, "Type")?,
+        port: port_number_field(map, "Port")?,
+        service_port: port_number_field(map, "ServicePort")?,
+        ip: string_field(map, "IP")?,
         access,
-        claim_state: ClaimState::from_name(lookup(map, "Standing").and_then(Value::as_str)),
+        claim_state: ClaimState::from_name(find_field(map, "Standing").and_then(Value::as_str)),
     }))
 }

@@ -7,31 +7,31 @@ use serde::{Serialize, Serializer, ser::SerializeMap as _};
 use crate::{Change, ClaimState, Port, Service, Snapshot, Timestamp};
 
 /// Characters that Go escapes in strings, in addition to those that JSON requires.
-const ALSO_ESCAPED: [char; 5] = ['<', '>', '&', '\u{2028}', '\u{2029}'];
+const GO_ESCAPED_CHARS: [char; 5] = ['<', '>', '&', '\u{2028}', '\u{2029}'];
 
 /// Appends `text` as a JSON string, escaped as Go escapes it.
-pub fn write_text(out: &mut String, text: &str) {
-    out.push_str(&compact(&text));
+pub fn write_json_string(out: &mut String, text: &str) {
+    out.push_str(&to_compact_json(&text));
 }
 
-fn compact(document: &impl Serialize) -> String {
-    escape(serde_json::to_string(document))
+fn to_compact_json(document: &impl Serialize) -> String {
+    escape_like_go(serde_json::to_string(document))
 }
 
 /// Indents by two spaces a level, as Go's `json.MarshalIndent` does.
-fn indented(document: &impl Serialize) -> String {
-    escape(serde_json::to_string_pretty(document))
+fn to_indented_json(document: &impl Serialize) -> String {
+    escape_like_go(serde_json::to_string_pretty(document))
 }
 
-fn escape(document: serde_json::Result<String>) -> String {
+fn escape_like_go(document: serde_json::Result<String>) -> String {
     let document = document.expect("invariant: all keys are strings");
-    if !document.contains(ALSO_ESCAPED) {
+    if !document.contains(GO_ESCAPED_CHARS) {
         return document;
     }
     let mut escaped = String::with_capacity(document.len() + 64);
     // Outside of strings, JSON has none of these characters.
     for character in document.chars() {
-        if ALSO_ESCAPED.contains(&character) {
+        if GO_ESCAPED_CHARS.contains(&character) {
             escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
         } else {
             escaped.push(character);
@@ -57,7 +57,7 @@ impl Serialize for Port {
 /// Serializes the record in the API's format.
 impl Serialize for Service {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Record(self, Audience::Client).serialize(serializer)
+        RecordJson(self, Audience::Client).serialize(serializer)
     }
 }
 
@@ -68,9 +68,9 @@ enum Audience {
     Peer,
 }
 
-struct Record<'a>(&'a Service, Audience);
+struct RecordJson<'a>(&'a Service, Audience);
 
-impl Serialize for Record<'_> {
+impl Serialize for RecordJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(service, reader) = *self;
         let (mut ports, mut private) = (Vec::new(), Vec::new());
@@ -119,8 +119,8 @@ impl Serialize for Record<'_> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct StateDocument<'a> {
-    servers: BTreeMap<&'a str, Server<'a>>,
+struct StateJson<'a> {
+    servers: BTreeMap<&'a str, ServerJson<'a>>,
     last_changed: Timestamp,
     cluster_name: &'a str,
     hostname: &'a str,
@@ -128,14 +128,14 @@ struct StateDocument<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Server<'a> {
+struct ServerJson<'a> {
     name: &'a str,
-    services: BTreeMap<&'a str, Record<'a>>,
+    services: BTreeMap<&'a str, RecordJson<'a>>,
     last_updated: Timestamp,
     last_changed: Timestamp,
 }
 
-fn state_document(snapshot: &Snapshot, reader: Audience) -> StateDocument<'_> {
+fn state_json(snapshot: &Snapshot, reader: Audience) -> StateJson<'_> {
     let include_derived = reader == Audience::Client;
     let hosts = snapshot.hosts.values();
     let hosts = hosts.filter(|host| include_derived || host.origin_records().next().is_some());
@@ -143,13 +143,13 @@ fn state_document(snapshot: &Snapshot, reader: Audience) -> StateDocument<'_> {
         let entries = host.entries.iter();
         let records = entries.filter_map(|(id, entry)| {
             let record = match include_derived {
-                true => entry.visible(),
+                true => entry.visible_record(),
                 false if entry.is_derived_tombstone() => return None,
                 false => &entry.record,
             };
-            Some((&**id, Record(record, reader)))
+            Some((&**id, RecordJson(record, reader)))
         });
-        let server = Server {
+        let server = ServerJson {
             name: &host.name,
             services: records.collect(),
             last_updated: host.last_updated,
@@ -157,7 +157,7 @@ fn state_document(snapshot: &Snapshot, reader: Audience) -> StateDocument<'_> {
         };
         (&*host.name, server)
     });
-    StateDocument {
+    StateJson {
         servers: servers.collect(),
         last_changed: snapshot.last_changed,
         cluster_name: &snapshot.cluster_name,
@@ -167,7 +167,7 @@ fn state_document(snapshot: &Snapshot, reader: Audience) -> StateDocument<'_> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ServicesDocument<'a> {
+struct ServicesJson<'a> {
     services: BTreeMap<&'a str, Vec<&'a Arc<Service>>>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     cluster_members: BTreeMap<&'a str, ClusterMember<'a>>,
@@ -184,8 +184,8 @@ struct ClusterMember<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ChangeDocument<'a> {
-    state: StateDocument<'a>,
+struct ChangeJson<'a> {
+    state: StateJson<'a>,
     change_event: ChangeEvent<'a>,
 }
 
@@ -199,25 +199,25 @@ struct ChangeEvent<'a> {
 
 /// One record, compact: the payload of a gossip message.
 pub fn encode_service(service: &Service) -> String {
-    compact(&Record(service, Audience::Peer))
+    to_compact_json(&RecordJson(service, Audience::Peer))
 }
 
 /// The whole state as readers see it, compact: `/api/state.json`.
 pub fn encode_state(snapshot: &Snapshot) -> String {
-    compact(&state_document(snapshot, Audience::Client))
+    to_compact_json(&state_json(snapshot, Audience::Client))
 }
 
 /// Encodes the whole state as compact JSON for a memberlist push/pull, with each record as its own
 /// host wrote it. Omits tombstones that this host only inferred, so that no peer mistakes them for
 /// real records.
-pub fn encode_replica(snapshot: &Snapshot) -> String {
-    compact(&state_document(snapshot, Audience::Peer))
+pub fn encode_push_pull_state(snapshot: &Snapshot) -> String {
+    to_compact_json(&state_json(snapshot, Audience::Peer))
 }
 
 /// Encodes the instances grouped by service name as compact JSON, without an enclosing object: one
 /// message of `/api/watch`.
-pub fn encode_by_name(snapshot: &Snapshot) -> String {
-    compact(&snapshot.by_name())
+pub fn encode_services_by_name(snapshot: &Snapshot) -> String {
+    to_compact_json(&snapshot.by_name())
 }
 
 /// Services by name with the cluster's members, indented: `/api/services.json`.
@@ -231,7 +231,7 @@ pub fn encode_services(snapshot: &Snapshot) -> String {
         };
         (&**name, member)
     });
-    indented(&ServicesDocument {
+    to_indented_json(&ServicesJson {
         services: snapshot.by_name(),
         cluster_members: members.collect(),
         cluster_name: &snapshot.cluster_name,
@@ -243,7 +243,7 @@ pub fn encode_service_list(snapshot: &Snapshot, name: &str) -> Option<String> {
     let services = snapshot.services().filter(|service| service.name == name);
     let services: Vec<_> = services.collect();
     (!services.is_empty()).then(|| {
-        indented(&ServicesDocument {
+        to_indented_json(&ServicesJson {
             services: BTreeMap::from([(name, services)]),
             cluster_members: BTreeMap::new(),
             cluster_name: &snapshot.cluster_name,
@@ -253,8 +253,8 @@ pub fn encode_service_list(snapshot: &Snapshot, name: &str) -> Option<String> {
 
 /// Change event for a listener: the whole state and the change that caused it, compact.
 pub fn encode_change_event(snapshot: &Snapshot, change: &Change) -> String {
-    compact(&ChangeDocument {
-        state: state_document(snapshot, Audience::Client),
+    to_compact_json(&ChangeJson {
+        state: state_json(snapshot, Audience::Client),
         change_event: ChangeEvent {
             service: &change.service,
             previous_status: change.previous.as_wire(),

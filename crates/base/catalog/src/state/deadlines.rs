@@ -10,14 +10,14 @@ use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 /// A record, by host and ID. Without an ID, the down state of the host together with all its
 /// records.
-type Key = (Arc<str>, Option<Arc<str>>);
+type DeadlineKey = (Arc<str>, Option<Arc<str>>);
 
 /// Deadlines of a state; see the module documentation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Deadlines {
     /// Soonest first.
-    due: RedBlackTreeSetSync<(Instant, Key)>,
-    by_key: RedBlackTreeMapSync<Key, Instant>,
+    due: RedBlackTreeSetSync<(Instant, DeadlineKey)>,
+    by_key: RedBlackTreeMapSync<DeadlineKey, Instant>,
 }
 
 impl Deadlines {
@@ -27,7 +27,7 @@ impl Deadlines {
     }
 
     /// Hosts that are down.
-    pub(super) fn down(&self) -> impl Iterator<Item = &Arc<str>> {
+    pub(super) fn down_hosts(&self) -> impl Iterator<Item = &Arc<str>> {
         let down = self.by_key.keys().filter(|(_, id)| id.is_none());
         down.map(|(host, _)| host)
     }
@@ -56,7 +56,7 @@ impl Deadlines {
     }
 
     /// Removes and returns the soonest deadline if it has passed.
-    pub(super) fn pop(&mut self, now: Instant) -> Option<(Instant, Key)> {
+    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(Instant, DeadlineKey)> {
         let (at, (host, id)) = self.due.first().filter(|(at, _)| *at <= now)?.clone();
         self.set(&host, id.as_ref(), None);
         Some((at, (host, id)))

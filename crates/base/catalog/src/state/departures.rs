@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{CatalogState, FUTURE_TIMESTAMP_MAX, Now};
-use crate::{DEPARTED_LIFESPAN, DepartedHost, Timestamp, departed::DEPARTED_MAX};
+use crate::{DEPARTED_LIFESPAN, DepartedHost, Timestamp, departed::DEPARTED_HOSTS_MAX};
 
 impl CatalogState {
     /// Merges a departed-host entry from this agent, from stored state, or from a peer. Ignores it
@@ -25,12 +25,12 @@ impl CatalogState {
             }
         }
         if !host.is_dead() {
-            self.end_silence(&host.name);
+            self.unmark_host_silent(&host.name);
         }
         host.normalise();
         let departed = &mut self.view.departed;
         departed.insert_mut(host.name.as_str().into(), Arc::new(host));
-        if departed.size() > DEPARTED_MAX {
+        if departed.size() > DEPARTED_HOSTS_MAX {
             let hosts = departed.iter();
             let least_useful = hosts.min_by_key(|(_, host)| (host.is_dead(), host.since));
             if let Some(name) = least_useful.map(|(name, _)| name.clone()) {
@@ -171,7 +171,7 @@ mod tests {
     fn entries_are_bounded_in_age_and_number() {
         let leavers = (0..300).map(|number| left(&format!("left-{number}"), 10 + number));
         let mut state = merged([dead("b", Some(5), 9)].into_iter().chain(leavers));
-        assert_eq!(state.snapshot().departed.size(), DEPARTED_MAX);
+        assert_eq!(state.snapshot().departed.size(), DEPARTED_HOSTS_MAX);
         let end = 9 + DEPARTED_LIFESPAN.as_secs();
         state.expire_departed(at(end - 1));
         assert_eq!(down(&state), ["1", "2"]);

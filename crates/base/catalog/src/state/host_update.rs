@@ -5,10 +5,10 @@ use std::{sync::Arc, time::Instant};
 
 use super::deadlines::Deadlines;
 use crate::{
-    Digest, HostRecords, Service, Status, TOMBSTONES_MAX, Timestamp,
+    Digest, HOST_TOMBSTONES_MAX, HostRecords, Service, Status, Timestamp,
     claims::ClaimIndex,
     digest::IdentityHash,
-    entry::{Presence, RecordEntry, Validity, with_status},
+    entry::{HostPresence, RecordEntry, RecordValidity, with_status},
     recent::RecentChange,
 };
 
@@ -16,9 +16,9 @@ use crate::{
 pub(super) struct HostUpdate<'a> {
     pub(super) host: &'a mut HostRecords,
     /// Presence of the host when the current records were stored.
-    pub(super) before: Presence,
+    pub(super) before: HostPresence,
     /// Current presence of the host.
-    pub(super) presence: Presence,
+    pub(super) presence: HostPresence,
     pub(super) digest: &'a mut Arc<Digest>,
     pub(super) deadlines: &'a mut Deadlines,
     pub(super) claims: &'a mut ClaimIndex,
@@ -29,7 +29,12 @@ pub(super) struct HostUpdate<'a> {
 
 impl HostUpdate<'_> {
     /// Stores a record in place of the current one, or re-evaluates the current one.
-    pub(super) fn put(&mut self, record: Arc<Service>, validity: Validity, received: Instant) {
+    pub(super) fn put(
+        &mut self,
+        record: Arc<Service>,
+        validity: RecordValidity,
+        received: Instant,
+    ) {
         let (id, old) = match self.host.entries.get_key_value(&*record.id) {
             Some((id, entry)) => (id.clone(), Some(entry.clone())),
             None => (Arc::from(&*record.id), None),
@@ -43,11 +48,11 @@ impl HostUpdate<'_> {
         if let Some(old) = &old {
             self.remove_tombstone(old);
         }
-        if new.record.is_tombstone() || validity == Validity::Overdue {
+        if new.record.is_tombstone() || validity == RecordValidity::Overdue {
             self.host.tombstones.insert_mut((updated, id.clone()));
         }
         self.replace(&id, old.as_ref(), new);
-        while self.host.tombstones.size() > TOMBSTONES_MAX
+        while self.host.tombstones.size() > HOST_TOMBSTONES_MAX
             && let Some((updated, id)) = self.host.tombstones.first().cloned()
         {
             self.host.dropped_until = self.host.dropped_until.max(Some(updated));
@@ -57,9 +62,10 @@ impl HostUpdate<'_> {
 
     /// Stores an entry, and notes the change for readers and in the summaries.
     pub(super) fn replace(&mut self, id: &Arc<str>, old: Option<&RecordEntry>, new: RecordEntry) {
-        let visible = old.map(RecordEntry::visible);
-        if visible.is_none_or(|visible| visible.differs_materially(new.visible())) {
-            self.changed.push((new.visible().clone(), visible.cloned()));
+        let visible = old.map(RecordEntry::visible_record);
+        if visible.is_none_or(|visible| visible.differs_materially(new.visible_record())) {
+            self.changed
+                .push((new.visible_record().clone(), visible.cloned()));
         }
         self.update_summaries(&new.record, old, Some(&new));
         if old.is_none_or(|old| !old.shares_allocation(&new)) {
@@ -78,7 +84,7 @@ impl HostUpdate<'_> {
         let Some(old) = self.host.entries.get(id).cloned() else {
             return;
         };
-        let record = old.visible();
+        let record = old.visible_record();
         if !record.is_tombstone() {
             let tombstone = Arc::new(with_status(record, Status::Tombstone));
             self.changed.push((tombstone, Some(record.clone())));
@@ -103,7 +109,8 @@ impl HostUpdate<'_> {
         old: Option<&RecordEntry>,
         new: Option<&RecordEntry>,
     ) {
-        let [shown_before, shown] = [old, new].map(|entry| entry.map(|entry| &**entry.visible()));
+        let [shown_before, shown] =
+            [old, new].map(|entry| entry.map(|entry| &**entry.visible_record()));
         self.claims.replace(shown_before, shown);
         self.host.update_load(old, new);
         let identity = IdentityHash::new(&record.hostname, &record.id);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::{CatalogState, Change, Now, host_update::HostUpdate};
 use crate::{
     HOST_INSTANCES_MAX, HostLoad, HostRecords, Service,
-    entry::{Presence, RecordEntry},
-    load::{first_beyond_limit, rank},
+    entry::{HostPresence, RecordEntry},
+    load::{first_beyond_port_limit, port_limit_rank},
 };
 
 impl CatalogState {
@@ -23,14 +23,14 @@ impl CatalogState {
             // records are never dropped.
             let has_surplus =
                 host.load.instances > HOST_INSTANCES_MAX && name != self.view.hostname;
-            if presence == Presence::Down || !(has_surplus || host.needs_port_limit_check) {
+            if presence == HostPresence::Down || !(has_surplus || host.needs_port_limit_check) {
                 self.limited.extend(host.is_limited().then_some(name));
                 continue;
             }
             changes.extend(
                 self.update_host(&name, (presence, presence), now.wall, |update| {
                     if has_surplus {
-                        update.drop_surplus();
+                        update.drop_surplus_instances();
                     }
                     update.apply_port_limit();
                 }),
@@ -40,7 +40,7 @@ impl CatalogState {
     }
 
     /// Hosts that have too many ports, or have reached the instance limit.
-    pub fn overloaded(&self) -> impl Iterator<Item = (&str, HostLoad)> {
+    pub fn overloaded_hosts(&self) -> impl Iterator<Item = (&str, HostLoad)> {
         let hosts = self.limited.iter();
         let hosts = hosts.filter_map(|name| self.view.hosts.get(name));
         let loads = hosts.map(|host| (&*host.name, host.load));
@@ -59,7 +59,7 @@ impl HostRecords {
     /// Whether the ports of this record are beyond the limit.
     pub(super) fn hides_ports_of(&self, record: &Service) -> bool {
         let cut = self.first_over_port_limit.as_deref();
-        cut.is_some_and(|cut| rank(record) >= rank(cut))
+        cut.is_some_and(|cut| port_limit_rank(record) >= port_limit_rank(cut))
     }
 
     /// Whether the host is at its instance limit and this record would be the first to be dropped.
@@ -70,15 +70,15 @@ impl HostRecords {
 
     fn last_live_id(&self) -> Option<&Arc<str>> {
         let mut entries = self.entries.iter().rev();
-        let (id, _) = entries.find(|(_, entry)| entry.live().is_some())?;
+        let (id, _) = entries.find(|(_, entry)| entry.live_record().is_some())?;
         Some(id)
     }
 
     /// Updates the host's load for a changed entry, and notes whether the port cut-off may have
     /// moved.
     pub(super) fn update_load(&mut self, old: Option<&RecordEntry>, new: Option<&RecordEntry>) {
-        let [old, new] = [old, new].map(|entry| entry?.live().map(AsRef::as_ref));
-        if old.map(rank) == new.map(rank) {
+        let [old, new] = [old, new].map(|entry| entry?.live_record().map(AsRef::as_ref));
+        if old.map(port_limit_rank) == new.map(port_limit_rank) {
             return;
         }
         if let Some(old) = old {
@@ -87,16 +87,16 @@ impl HostRecords {
         if let Some(new) = new {
             self.load.add(new.port_list().len());
         }
-        let mut ranks = old.into_iter().chain(new).map(rank);
+        let mut ranks = old.into_iter().chain(new).map(port_limit_rank);
         self.needs_port_limit_check |= match &self.first_over_port_limit {
-            Some(cut) => ranks.any(|changed| changed <= rank(cut)),
+            Some(cut) => ranks.any(|changed| changed <= port_limit_rank(cut)),
             None => !self.load.has_capacity_for(0),
         };
     }
 }
 
 impl HostUpdate<'_> {
-    fn drop_surplus(&mut self) {
+    fn drop_surplus_instances(&mut self) {
         while self.host.load.instances > HOST_INSTANCES_MAX
             && let Some(id) = self.host.last_live_id().cloned()
         {
@@ -107,12 +107,12 @@ impl HostUpdate<'_> {
     /// Recomputes which instances have their ports hidden. Visits all records.
     fn apply_port_limit(&mut self) {
         let entries = self.host.entries.clone();
-        let live = entries.values().filter_map(RecordEntry::live);
-        self.host.first_over_port_limit = first_beyond_limit(live.collect()).cloned();
+        let live = entries.values().filter_map(RecordEntry::live_record);
+        self.host.first_over_port_limit = first_beyond_port_limit(live.collect()).cloned();
         self.host.needs_port_limit_check = false;
         for (id, old) in &entries {
             let hides_ports = self.host.hides_ports_of(&old.record);
-            if old.live().is_some() && old.hides_ports() != hides_ports {
+            if old.live_record().is_some() && old.hides_ports() != hides_ports {
                 self.replace(id, Some(old), old.with_ports_hidden(hides_ports));
             }
         }

@@ -8,7 +8,7 @@ use crate::{SILENCE_GRACE, Service, SilenceStage, SilentHost, Status};
 impl CatalogState {
     /// Lists a member that has stopped responding at `address` as silent. Must be called before
     /// [`CatalogState::member_down`].
-    pub fn begin_silence(&mut self, name: &str, address: SocketAddr, now: Now) {
+    pub fn mark_host_silent(&mut self, name: &str, address: SocketAddr, now: Now) {
         let Some(host) = self.view.hosts.get(name) else {
             return;
         };
@@ -28,7 +28,7 @@ impl CatalogState {
     }
 
     /// Ends the grace period of a host, if it is silent.
-    pub fn end_silence(&mut self, name: &str) {
+    pub fn unmark_host_silent(&mut self, name: &str) {
         if !self.view.silent.contains_key(name) {
             return;
         }
@@ -38,8 +38,8 @@ impl CatalogState {
     }
 
     /// Advances silent hosts whose current stage has timed out.
-    pub(super) fn advance_silences(&mut self, now: Now) {
-        self.end_silences(|host| host.since + SILENCE_GRACE <= now.monotonic);
+    pub(super) fn advance_silent_hosts(&mut self, now: Now) {
+        self.unmark_silent_hosts(|host| host.since + SILENCE_GRACE <= now.monotonic);
         let hosts = Arc::make_mut(&mut self.view.silent).values_mut();
         for host in hosts.filter(|host| host.deadline() <= now.monotonic) {
             Arc::make_mut(host).stage = SilenceStage::Confirmed;
@@ -47,16 +47,16 @@ impl CatalogState {
         }
     }
 
-    pub(super) fn end_silences(&mut self, is_over: impl Fn(&SilentHost) -> bool) {
+    pub(super) fn unmark_silent_hosts(&mut self, is_over: impl Fn(&SilentHost) -> bool) {
         let silent = self.view.silent.clone();
         for (name, _) in silent.iter().filter(|(_, host)| is_over(host)) {
-            self.end_silence(name);
+            self.unmark_host_silent(name);
         }
     }
 
     /// Removes an instance from its silent host's list if `record` changes it. A peer may still be
     /// able to reach that host, and relay a failed health check.
-    pub(super) fn revise_silence(&mut self, record: &Service) {
+    pub(super) fn remove_changed_silent_instance(&mut self, record: &Service) {
         if let Some(host) = Arc::make_mut(&mut self.view.silent).get_mut(&*record.hostname) {
             let instances = &mut Arc::make_mut(host).instances;
             instances.retain(|known| known.id != record.id || !known.differs_materially(record));

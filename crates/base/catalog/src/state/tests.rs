@@ -21,7 +21,7 @@ fn at(seconds: u64) -> i128 {
 
 /// Applies a valid record of a peer.
 fn apply(state: &mut CatalogState, record: Service, now: Now) -> MergeOutcome {
-    state.apply(record, Author::Peer, now).unwrap()
+    state.apply(record, RecordAuthor::Peer, now).unwrap()
 }
 
 /// Applies a record of a peer at the time of its timestamp.
@@ -57,11 +57,11 @@ fn newer_wins_at_nanosecond_precision() {
     assert_eq!(change.previous, Unknown);
     let older = service("a", "1", at(5) - 1, Unhealthy);
     assert_eq!(
-        state.apply(older, Author::Peer, now(5)),
+        state.apply(older, RecordAuthor::Peer, now(5)),
         Ok(MergeOutcome::Known)
     );
     let newer = service("a", "1", at(5) + 1, Unhealthy);
-    let Ok(MergeOutcome::New(Some(change))) = state.apply(newer, Author::Peer, now(5)) else {
+    let Ok(MergeOutcome::New(Some(change))) = state.apply(newer, RecordAuthor::Peer, now(5)) else {
         panic!()
     };
     assert_eq!((change.previous, change.service.status), (Alive, Unhealthy));
@@ -88,7 +88,7 @@ fn changed_port_is_a_change() {
     receive(&mut state, "a", "1", Alive, 5);
     let mut moved = service("a", "1", at(6), Alive);
     moved.ports.as_mut().unwrap()[0].port = 40000;
-    let Ok(MergeOutcome::New(Some(change))) = state.apply(moved, Author::Peer, now(6)) else {
+    let Ok(MergeOutcome::New(Some(change))) = state.apply(moved, RecordAuthor::Peer, now(6)) else {
         panic!()
     };
     assert_eq!(change.previous, Alive);
@@ -96,7 +96,7 @@ fn changed_port_is_a_change() {
 
 #[test]
 fn only_the_own_host_ends_draining() {
-    for (author, expected) in [(Author::Peer, Draining), (Author::Own, Alive)] {
+    for (author, expected) in [(RecordAuthor::Peer, Draining), (RecordAuthor::Own, Alive)] {
         let mut state = CatalogState::new("me", "c");
         for (seconds, status) in [(5, Draining), (6, Alive)] {
             let record = service("a", "1", at(seconds), status);
@@ -126,10 +126,10 @@ fn draining_is_sticky_only_for_refreshing_hosts() {
 fn impossible_stamps_are_rejected() {
     let mut state = CatalogState::new("me", "c");
     let stale = service("a", "1", at(0), Alive);
-    let result = state.apply(stale, Author::Peer, now(20_000));
+    let result = state.apply(stale, RecordAuthor::Peer, now(20_000));
     assert!(matches!(result, Err(RecordRejection::Stale(_))));
     let future = service("a", "1", at(20_601), Alive);
-    let result = state.apply(future, Author::Peer, now(20_000));
+    let result = state.apply(future, RecordAuthor::Peer, now(20_000));
     assert!(matches!(result, Err(RecordRejection::Future(_))));
     assert_eq!(status_of(&state, "a", "1"), None);
 }
@@ -143,7 +143,7 @@ fn dead_host_shows_tombstones_until_it_returns() {
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
     assert_eq!(state.record("a", "1").unwrap().status, Alive);
     assert!(!state.snapshot().members.contains_key("a"));
-    assert!(!crate::json::encode_replica(state.snapshot()).contains("\"a\""));
+    assert!(!crate::json::encode_push_pull_state(state.snapshot()).contains("\"a\""));
     let back = state.member_up("a", ExpiryPolicy::Membership, now(100));
     assert_eq!(back.len(), 2);
     assert_eq!(status_of(&state, "a", "1"), Some(Alive));
@@ -227,10 +227,10 @@ fn down_state_of_a_host_without_records_expires() {
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
     state.expire(now(6 * 3600 - 1));
     assert!(state.snapshot().hosts.contains_key("a"));
-    assert_eq!(state.presence("a"), Presence::Down);
+    assert_eq!(state.presence("a"), HostPresence::Down);
     state.expire(now(6 * 3600));
     assert!(!state.snapshot().hosts.contains_key("a"));
-    assert_eq!(state.presence("a"), Presence::Unknown);
+    assert_eq!(state.presence("a"), HostPresence::Unknown);
 }
 
 #[test]
@@ -251,9 +251,9 @@ fn digests_exclude_derived_tombstones() {
     receive(&mut one, "go", "1", Alive, 65);
     assert_eq!(digest(&one), digest(&other));
     receive(&mut one, "a", "1", Alive, 66);
-    let buckets = digest(&one).differences(&digest(&other));
+    let buckets = digest(&one).differing_buckets(&digest(&other));
     assert_eq!(buckets.len(), 1);
-    let differing = one.snapshot().records_in(&buckets);
+    let differing = one.snapshot().records_in_buckets(&buckets);
     let stamps: Vec<_> = differing.map(|record| record.updated).collect();
     assert_eq!(stamps, [now(66).wall]);
 
@@ -261,9 +261,9 @@ fn digests_exclude_derived_tombstones() {
     receive(&mut one, "a", "1", Tombstone, 67);
     other.member_down("a", now(67));
     assert_eq!(digest(&one), digest(&other));
-    let buckets: Buckets = (0..crate::BUCKETS).collect();
+    let buckets: Buckets = (0..crate::BUCKET_COUNT).collect();
     let names = |state: &CatalogState| -> Vec<String> {
-        let records = state.snapshot().records_in(&buckets);
+        let records = state.snapshot().records_in_buckets(&buckets);
         records.map(|record| record.hostname.clone()).collect()
     };
     assert_eq!(names(&one), ["a", "go"], "a tombstone is a record");
@@ -357,7 +357,7 @@ fn forget_others_keeps_own_records_and_membership() {
         }
     }
     state.member_down("down", now(6));
-    let changes = state.forget_others("me", now(7));
+    let changes = state.forget_other_hosts("me", now(7));
     // The host that was down has no second change.
     let changed = changes.iter().map(|change| &*change.service.hostname);
     assert_eq!(Vec::from_iter(changed), ["go", "peer", "stranger"]);
@@ -365,7 +365,7 @@ fn forget_others_keeps_own_records_and_membership() {
     assert_eq!(Vec::from_iter(left), ["me", "me"]);
     let members = state.snapshot().members.keys().map(|name| &**name);
     assert_eq!(Vec::from_iter(members), ["go", "me", "peer"]);
-    assert_eq!(state.presence("down"), Presence::Unknown);
+    assert_eq!(state.presence("down"), HostPresence::Unknown);
     // Only the tombstone of this host is left to expire.
     assert_eq!(state.next_expiry(), Some(now(5 + 3 * 3600).monotonic));
 
@@ -379,8 +379,8 @@ fn forget_others_keeps_own_records_and_membership() {
 fn forget_others_keeps_the_own_down_state() {
     let mut state = CatalogState::new("me", "c");
     state.member_down("me", now(1));
-    state.forget_others("me", now(2));
-    assert_eq!(state.presence("me"), Presence::Down);
+    state.forget_other_hosts("me", now(2));
+    assert_eq!(state.presence("me"), HostPresence::Down);
 }
 
 #[test]
@@ -400,7 +400,9 @@ fn live_records_of_agents_have_no_deadline() {
 fn applied_record_is_not_copied() {
     let mut state = CatalogState::new("me", "c");
     let record = Arc::new(service("a", "1", at(5), Alive));
-    state.apply(record.clone(), Author::Peer, now(5)).unwrap();
+    state
+        .apply(record.clone(), RecordAuthor::Peer, now(5))
+        .unwrap();
     assert!(Arc::ptr_eq(state.record("a", "1").unwrap(), &record));
 }
 
@@ -423,7 +425,7 @@ fn dead_host_has_one_deadline_for_all_records() {
 fn clone_for_another_host_shares_all_records() {
     let mut state = CatalogState::new("me", "c");
     receive(&mut state, "a", "1", Alive, 5);
-    let other = state.seen_from("you");
+    let other = state.clone_for_host("you");
     assert_eq!(&*other.snapshot().hostname, "you");
     assert_eq!(&*state.snapshot().hostname, "me");
     assert!(other.view.hosts.ptr_eq(&state.view.hosts));
@@ -433,7 +435,7 @@ fn clone_for_another_host_shares_all_records() {
 fn records_older_than_evicted_tombstones_need_confirmation() {
     let mut state = CatalogState::new("me", "c");
     state.member_up("a", ExpiryPolicy::Membership, now(5));
-    let tombstones = i128::try_from(TOMBSTONES_MAX).unwrap();
+    let tombstones = i128::try_from(HOST_TOMBSTONES_MAX).unwrap();
     receive(&mut state, "a", "old", Alive, 5);
     for number in 0..tombstones + 10 {
         let gone = service("a", &format!("{number}"), at(6) + number, Tombstone);
@@ -443,15 +445,15 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
         ));
     }
     let host = &state.snapshot().hosts["a"];
-    assert_eq!(host.services().len(), TOMBSTONES_MAX + 1);
+    assert_eq!(host.services().len(), HOST_TOMBSTONES_MAX + 1);
     assert_eq!(status_of(&state, "a", "old"), Some(Alive));
     let limit = Timestamp::from_unix_nanos(at(6) + 9);
-    assert_eq!(state.snapshot().dropped_until("a"), Some(limit));
+    assert_eq!(state.snapshot().newest_dropped_tombstone("a"), Some(limit));
 
     // The tombstone of this record was dropped.
     let buried = service("a", "3", at(6) + 2, Alive);
     assert_eq!(
-        state.apply(buried.clone(), Author::Peer, now(7)),
+        state.apply(buried.clone(), RecordAuthor::Peer, now(7)),
         Err(RecordRejection::Unconfirmed(buried.updated))
     );
     let again = service("a", "3", at(6) + 3, Tombstone);
@@ -459,14 +461,16 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
     // A newer record of the same instance is valid, and so is an older one that its host confirms.
     receive(&mut state, "a", "3", Alive, 7);
     let confirmed = service("a", "4", at(5), Alive);
-    state.apply(confirmed, Author::Origin, now(7)).unwrap();
+    state
+        .apply(confirmed, RecordAuthor::Origin, now(7))
+        .unwrap();
     for id in ["3", "4", "old"] {
         assert_eq!(status_of(&state, "a", id), Some(Alive));
     }
 
     // Once the timestamps are known to be wrong, the limit is forgotten, too.
     state.forget_newer_than(Timestamp::from_unix_nanos(at(6)), now(8));
-    assert_eq!(state.snapshot().dropped_until("a"), None);
+    assert_eq!(state.snapshot().newest_dropped_tombstone("a"), None);
 }
 
 #[test]
@@ -478,7 +482,7 @@ fn change_is_found_without_comparing_all_records() {
     let before = state.snapshot().clone();
     receive(&mut state, "a", "7", Unhealthy, 6);
     let after = state.snapshot();
-    let changed = RecentChange::between(before.recent.as_ref(), after.recent.as_ref());
+    let changed = RecentChange::changed_between(before.recent.as_ref(), after.recent.as_ref());
     assert_eq!(changed, Some([("a", "7")].into()));
     assert_eq!(after.changes_since(&before).len(), 1);
 }

@@ -22,14 +22,18 @@ const RESPONSE_BYTES_MAX: usize = 8 << 20;
 
 impl DockerClient {
     /// Creates a container, and returns its ID. If `name` is empty, Docker generates one.
-    pub async fn create(&self, name: &str, settings: Value) -> Result<String, EngineError> {
+    pub async fn create_container(
+        &self,
+        name: &str,
+        settings: Value,
+    ) -> Result<String, EngineError> {
         let path = format!("/containers/create?name={}", percent_encoded(name));
         let answer = self.post(&path, RequestBody::Json(settings)).await?;
         Ok(serde_json::from_slice::<IdOnly>(&answer)?.id)
     }
 
     /// Connects a container to an additional network.
-    pub async fn connect(
+    pub async fn connect_to_network(
         &self,
         id: &str,
         network: &str,
@@ -88,7 +92,7 @@ impl DockerClient {
         let answer = self
             .post(
                 &container_path(id, "/exec"),
-                RequestBody::Json(exec.request()),
+                RequestBody::Json(exec.to_request_body()),
             )
             .await?;
         let created: IdOnly = serde_json::from_slice(&answer)?;
@@ -116,7 +120,7 @@ impl DockerClient {
     }
 
     /// Imports a tar archive as an image, applying one Dockerfile instruction.
-    pub async fn import(
+    pub async fn import_image(
         &self,
         name: &str,
         instruction: &str,

@@ -37,7 +37,7 @@ fn client(script: &'static str) -> DockerClient {
 
 async fn process_of(client: &DockerClient) -> i32 {
     client
-        .describe("web")
+        .inspect_full("web")
         .await
         .unwrap()
         .name()
@@ -49,7 +49,7 @@ async fn process_of(client: &DockerClient) -> i32 {
 async fn one_process_serves_all_clones_also_after_an_error() {
     let client = client(ENGINE);
     let first = process_of(&client).await;
-    let error = client.describe("gone").await.unwrap_err();
+    let error = client.inspect_full("gone").await.unwrap_err();
     assert!(matches!(error, EngineError::NotFound { .. }), "{error}");
     assert_eq!(process_of(&client.clone()).await, first);
 }
@@ -64,7 +64,7 @@ async fn process_has_a_group_of_its_own() {
 #[tokio::test]
 async fn connection_that_has_ended_unnoticed_fails_no_change() {
     let client = client(ENGINE);
-    client.describe("last").await.unwrap();
+    client.inspect_full("last").await.unwrap();
     client.stop("web").await.unwrap();
 }
 
@@ -72,7 +72,7 @@ async fn connection_that_has_ended_unnoticed_fails_no_change() {
 async fn connection_that_has_ended_unnoticed_fails_no_read() {
     let client = client(ENGINE);
     let first = process_of(&client).await;
-    client.describe("last").await.unwrap();
+    client.inspect_full("last").await.unwrap();
     assert_ne!(process_of(&client).await, first);
 }
 
@@ -80,10 +80,10 @@ async fn connection_that_has_ended_unnoticed_fails_no_read() {
 async fn read_takes_no_ping() {
     let client = client(ENGINE);
     for _ in 0..3 {
-        assert_eq!(client.describe("pings").await.unwrap().name(), "0");
+        assert_eq!(client.inspect_full("pings").await.unwrap().name(), "0");
     }
     client.start("web").await.unwrap();
-    assert_eq!(client.describe("pings").await.unwrap().name(), "1");
+    assert_eq!(client.inspect_full("pings").await.unwrap().name(), "1");
 }
 
 #[tokio::test]
@@ -101,7 +101,7 @@ async fn slow_or_cancelled_request_delays_no_other() {
 
 #[tokio::test]
 async fn container_that_is_removed_after_the_listing_is_left_out() {
-    assert_eq!(client(ENGINE).describe_all(&[]).await.unwrap().len(), 1);
+    assert_eq!(client(ENGINE).inspect_matching(&[]).await.unwrap().len(), 1);
 }
 
 #[tokio::test]
@@ -113,7 +113,7 @@ async fn change_that_is_done_already_succeeds() {
 
 #[tokio::test]
 async fn import_can_fail_after_a_successful_status() {
-    let outcome = client(ENGINE).import("web", "", Vec::new()).await;
+    let outcome = client(ENGINE).import_image("web", "", Vec::new()).await;
     assert_eq!(outcome.unwrap_err().to_string(), "no space");
 }
 

@@ -10,7 +10,7 @@ use super::{mount::ContainerMount, state::ContainerState};
 use sys::text::invisible::is_invisible;
 
 /// Prefix of the labels for a container's ports.
-pub const SERVICE_PORT: &str = "ServicePort_";
+pub const SERVICE_PORT_LABEL_PREFIX: &str = "ServicePort_";
 /// Length of the short ID of a container or an image.
 const SHORT_ID_DIGITS: usize = 12;
 
@@ -74,12 +74,12 @@ struct HostConfig {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct NetworkSettings {
-    networks: Option<BTreeMap<String, Option<Attachment>>>,
+    networks: Option<BTreeMap<String, Option<NetworkAttachment>>>,
 }
 
 /// A container's addresses and names in a network.
 #[derive(Debug, Clone, Deserialize)]
-struct Attachment {
+struct NetworkAttachment {
     #[serde(rename = "IPAddress")]
     ipv4: Option<String>,
     #[serde(rename = "GlobalIPv6Address")]
@@ -135,7 +135,7 @@ impl Container {
     /// Whether this is the infra container that only holds a Podman pod's network. Podman 5 lists
     /// no image for it, and older versions a pause image. If the pod has a ServicePort label, the
     /// container represents the pod's service and does not count as infra.
-    fn is_infra(&self) -> bool {
+    fn is_pod_infra_container(&self) -> bool {
         let has_pause = self.image().is_empty() || self.image().contains("pause:");
         has_pause && self.command.as_deref() == Some("") && !self.has_port_labels()
     }
@@ -162,7 +162,7 @@ impl Container {
     }
 
     /// Adds a port, as if the container was recreated with this value of `-p`.
-    pub fn publish(&mut self, option: &str) {
+    pub fn add_published_port(&mut self, option: &str) {
         let port = option.rsplit(':').next().unwrap_or_default();
         let ports = self.ports.get_or_insert_default();
         ports.extend(PublishedPort::for_stopped_container(port, None, None));
@@ -177,7 +177,7 @@ impl Container {
     }
 
     /// Returns `NAME (SHORT_ID)`, which identifies the container in problem reports.
-    pub fn subject(&self) -> String {
+    pub fn name_with_short_id(&self) -> String {
         format!("{} ({})", self.display_name(), short_id(&self.id))
     }
 
@@ -198,16 +198,16 @@ impl Container {
     /// Whether it has any `ServicePort_` label.
     pub fn has_port_labels(&self) -> bool {
         let mut labels = self.labels();
-        labels.any(|(label, _)| label.starts_with(SERVICE_PORT))
+        labels.any(|(label, _)| label.starts_with(SERVICE_PORT_LABEL_PREFIX))
     }
 
     /// The value of the `ServicePort_` label for a port in the container.
     pub fn port_label(&self, port: u16) -> Option<&str> {
-        self.label(&format!("{SERVICE_PORT}{port}"))
+        self.label(&format!("{SERVICE_PORT_LABEL_PREFIX}{port}"))
     }
 
     pub fn mounts(&self) -> Vec<ContainerMount> {
-        ContainerMount::list(&self.mounts)
+        ContainerMount::parse_list(&self.mounts)
     }
 
     /// Whether the container may store data in a volume, named or not. Bind mounts do not count.
@@ -262,13 +262,13 @@ impl Container {
     }
 
     /// Whether it has run for less than a minute, from `Up 3 seconds` or `Up Less than a second`.
-    pub fn is_new(&self) -> bool {
+    pub fn is_up_under_a_minute(&self) -> bool {
         let status = self.status.as_deref().unwrap_or_default();
         status.starts_with("Up ") && status.contains("second")
     }
 
     /// Returns a copy of the container as if it were running with these ports.
-    pub fn running_with(&self, ports: Vec<PublishedPort>) -> Self {
+    pub fn as_running_with_ports(&self, ports: Vec<PublishedPort>) -> Self {
         Self {
             state: None,
             ports: Some(ports),
@@ -286,7 +286,7 @@ impl Container {
 
     /// Returns a copy that counts as running, for when an event has reported that the container was
     /// unpaused.
-    pub fn resumed(&self) -> Self {
+    pub fn as_unpaused(&self) -> Self {
         Self {
             state: None,
             ..self.clone()
@@ -435,7 +435,7 @@ impl NetworkSettings {
             .flatten()
     }
 
-    fn attachments(&self) -> impl Iterator<Item = &Attachment> {
+    fn attachments(&self) -> impl Iterator<Item = &NetworkAttachment> {
         self.networks.iter().flat_map(BTreeMap::values).flatten()
     }
 
@@ -445,13 +445,13 @@ impl NetworkSettings {
             .iter()
             .flatten()
             .flat_map(|(name, attachment)| {
-                let addresses = attachment.iter().flat_map(Attachment::addresses);
+                let addresses = attachment.iter().flat_map(NetworkAttachment::addresses);
                 addresses.map(|address| (name.as_str(), address))
             })
     }
 }
 
-impl Attachment {
+impl NetworkAttachment {
     fn addresses(&self) -> impl Iterator<Item = IpNet> {
         let families = [
             (&self.ipv4, self.ipv4_prefix),
@@ -514,7 +514,7 @@ pub fn short_id(id: &str) -> &str {
 
 /// A listing, with unreadable containers set aside.
 #[derive(Debug, Default)]
-pub struct Listing {
+pub struct ContainerListing {
     pub containers: Vec<Container>,
     pub unreadable: Vec<UndecodableContainer>,
 }
@@ -531,13 +531,13 @@ pub struct UndecodableContainer {
 ///
 /// # Errors
 /// Fails if the input is not a JSON array.
-pub fn parse_listing(bytes: &[u8]) -> Result<Listing, serde_json::Error> {
-    let mut listing = Listing::default();
+pub fn parse_listing(bytes: &[u8]) -> Result<ContainerListing, serde_json::Error> {
+    let mut listing = ContainerListing::default();
     // Some daemons encode an empty list as null.
     for value in serde_json::from_slice::<Option<Vec<Value>>>(bytes)?.unwrap_or_default() {
         let reason = match Container::deserialize(&value) {
             Ok(container) if container.id.is_empty() => "its Id is empty".to_owned(),
-            Ok(container) if container.is_infra() => continue,
+            Ok(container) if container.is_pod_infra_container() => continue,
             Ok(container) => {
                 listing.containers.push(container);
                 continue;

@@ -13,7 +13,7 @@ use super::{
 };
 
 /// Docker's default for the `interval` of a health check.
-const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+const DEFAULT_HEALTHCHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A container, running or not. Times are in RFC 3339, with the year 1 for "never".
 #[derive(Debug, Default, Deserialize)]
@@ -129,7 +129,7 @@ impl ContainerInspect {
     }
 
     pub fn mounts(&self) -> Vec<ContainerMount> {
-        ContainerMount::list(&self.mounts)
+        ContainerMount::parse_list(&self.mounts)
     }
 
     /// The ports that its settings or its image expose, such as `80/tcp`.
@@ -173,7 +173,7 @@ impl Config {
         let nanos = self.healthcheck["Interval"]
             .as_u64()
             .filter(|nanos| *nanos > 0);
-        nanos.map_or(CHECK_INTERVAL, Duration::from_nanos)
+        nanos.map_or(DEFAULT_HEALTHCHECK_INTERVAL, Duration::from_nanos)
     }
 
     pub fn label(&self, name: &str) -> Option<&str> {

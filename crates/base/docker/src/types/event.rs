@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::SERVICE_PORT;
+use super::SERVICE_PORT_LABEL_PREFIX;
 use crate::signal::parse_signal;
 
 /// Name prefix of the volumes in which `sidecar compose` stores which services are assigned to this
@@ -35,7 +35,7 @@ pub enum EventAction {
     /// A container was started, possibly with new ports.
     Started(String),
     /// A container exited with code 0, or was stopped.
-    Ended(String),
+    Exited(String),
     /// A container was removed.
     Removed(String),
     /// A container exited with an error.
@@ -69,7 +69,7 @@ pub enum EventAction {
     /// The daemon reloaded its configuration.
     Reloaded,
     /// A volume that holds a placement of `sidecar compose` was created or removed.
-    Choice,
+    PlacementChanged,
     /// Any other event, which changes no running container.
     Other,
     /// The event could not be parsed; it may have had any meaning.
@@ -140,11 +140,11 @@ fn event_action(event: RawEvent) -> EventAction {
             return container.map_or(EventAction::Other, |id| EventAction::Network(id.to_owned()));
         }
         (Some("daemon"), "reload") => return EventAction::Reloaded,
-        (Some("volume"), _) if is_choice => return EventAction::Choice,
+        (Some("volume"), _) if is_choice => return EventAction::PlacementChanged,
         (Some(kind), _) if kind != "container" => return EventAction::Other,
         (_, "create") => {
             let labels = actor.attributes.iter().flatten();
-            let ports = labels.filter(|(label, _)| label.starts_with(SERVICE_PORT));
+            let ports = labels.filter(|(label, _)| label.starts_with(SERVICE_PORT_LABEL_PREFIX));
             let service_ports = ports.filter_map(|(_, port)| port.as_str()?.parse().ok());
             let service_ports = service_ports.collect();
             EventAction::Created { id, service_ports }
@@ -152,14 +152,14 @@ fn event_action(event: RawEvent) -> EventAction {
         (_, "start") => EventAction::Started(id),
         // `died` is Podman's name for `die`.
         (_, "die" | "died") => match actor.error_exit_code() {
-            None => EventAction::Ended(id),
+            None => EventAction::Exited(id),
             Some(exit_code) => EventAction::Failed {
                 id,
                 exit_code,
                 name: actor.attribute("name").map(str::to_owned),
             },
         },
-        (_, "stop") => EventAction::Ended(id),
+        (_, "stop") => EventAction::Exited(id),
         (_, "destroy" | "remove") => EventAction::Removed(id),
         (_, "pause") => EventAction::Paused(id),
         (_, "unpause") => EventAction::Resumed(id),

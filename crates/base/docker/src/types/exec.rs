@@ -14,7 +14,7 @@ pub struct Exec {
 }
 
 impl Exec {
-    pub(crate) fn request(&self) -> Value {
+    pub(crate) fn to_request_body(&self) -> Value {
         json!({
             "Cmd": self.command,
             "User": self.user,

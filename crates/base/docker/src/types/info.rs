@@ -5,7 +5,7 @@ use serde::Deserialize;
 /// The identity and the settings of a Docker daemon.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Info {
+pub struct DaemonInfo {
     name: Option<String>,
     pub docker_root_dir: Option<String>,
     #[serde(rename = "ID")]
@@ -27,7 +27,7 @@ pub struct EngineKind {
     pub is_rootless: bool,
 }
 
-impl Info {
+impl DaemonInfo {
     pub fn kind(&self) -> EngineKind {
         EngineKind {
             is_podman: self.is_podman,
@@ -37,7 +37,7 @@ impl Info {
 
     /// Returns the values that identify a daemon: `Name`, `DockerRootDir` and `ID`. The ID alone is
     /// not enough, as cloned machines share it.
-    pub fn identity(self) -> Vec<String> {
+    pub fn identifying_values(self) -> Vec<String> {
         // Podman generates a new ID for each response.
         let id = self.id.filter(|_| self.is_docker);
         let values = [self.name, self.docker_root_dir, id];

@@ -74,7 +74,7 @@ pub struct PortBinding {
 impl PortBinding {
     /// Reads a binding of the container's port `private`, such as `80/tcp`; `None` for a random
     /// port.
-    fn read(private: &str, binding: &HostPort) -> Option<Self> {
+    fn from_host_port(private: &str, binding: &HostPort) -> Option<Self> {
         let (_, protocol) = private.split_once('/').unwrap_or((private, "tcp"));
         let numbers = binding.host_port.as_deref()?;
         let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
@@ -105,10 +105,11 @@ impl From<ContainerInspect> for ContainerDetails {
             i64::try_from(time.as_nanosecond()).ok()
         };
         let bindings = || host_config.bindings();
-        let port_bindings =
-            bindings().filter_map(|(private, binding)| PortBinding::read(private, binding));
+        let port_bindings = bindings()
+            .filter_map(|(private, binding)| PortBinding::from_host_port(private, binding));
         let fixed = bindings().filter_map(|(private, binding)| {
-            let public = PortBinding::read(private, binding).map(|fixed| *fixed.numbers.start());
+            let public =
+                PortBinding::from_host_port(private, binding).map(|fixed| *fixed.numbers.start());
             PublishedPort::for_stopped_container(private, binding.host_ip.clone(), public)
         });
         let publishes_all = host_config.publish_all_ports == Some(true);

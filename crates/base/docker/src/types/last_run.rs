@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::event::{EngineEvent, EventAction};
 
 /// A container that exits sooner than this after its start is assumed to have done no work.
-const WORK_TIME_MIN: Duration = Duration::from_secs(1);
+const USEFUL_RUN_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// A container's last completed run. A field is `None` if its event was not seen: Docker only keeps
 /// the last 256 events, and each health check produces three.
@@ -44,7 +44,7 @@ impl RunTracker {
             // The OOM event may arrive after the exit event.
             EventAction::OutOfMemory(_) if self.has_exited => self.last.is_out_of_memory = true,
             EventAction::OutOfMemory(_) => self.current.is_out_of_memory = true,
-            EventAction::Ended(_) => return self.record_exit(0, event.at),
+            EventAction::Exited(_) => return self.record_exit(0, event.at),
             EventAction::Failed { exit_code, .. } => return self.record_exit(exit_code, event.at),
             _ => {}
         }
@@ -78,11 +78,11 @@ impl LastRun {
 
     /// Whether the run did some work and then exited with 0, as a queue worker with a time limit
     /// does.
-    pub fn is_clean(&self) -> bool {
+    pub fn did_work_and_succeeded(&self) -> bool {
         self.exit_code == Some(0)
             && self
                 .duration
-                .is_none_or(|duration| duration >= WORK_TIME_MIN)
+                .is_none_or(|duration| duration >= USEFUL_RUN_TIME_MIN)
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
             at: Some(millis * 1_000_000),
         };
         let start = |millis| event(EventAction::Started(String::new()), millis);
-        let exit = |millis| event(EventAction::Ended(String::new()), millis);
+        let exit = |millis| event(EventAction::Exited(String::new()), millis);
         let crash = |millis| {
             event(
                 EventAction::Failed {
@@ -116,7 +116,7 @@ mod tests {
             (vec![], false),
         ] {
             assert_eq!(
-                LastRun::from_events(events.clone()).is_clean(),
+                LastRun::from_events(events.clone()).did_work_and_succeeded(),
                 is_clean,
                 "{events:?}"
             );

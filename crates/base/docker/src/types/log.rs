@@ -3,16 +3,16 @@
 //! Each frame starts with its stream number, three zero bytes and its length. The log of a
 //! container with a TTY has no frames, and Docker before 23 does not say which format it sends.
 
-const STDOUT: u8 = 1;
+const STDOUT_STREAM_ID: u8 = 1;
 
 /// Returns the standard output, followed by the other streams.
-pub(crate) fn log_text(mut log: &[u8]) -> String {
+pub(crate) fn demultiplex_log(mut log: &[u8]) -> String {
     let (mut output, mut messages) = (Vec::new(), Vec::new());
     while let [stream @ 0..=3, 0, 0, 0, rest @ ..] = log
         && let Some((length, rest)) = rest.split_first_chunk()
     {
         let length = rest.len().min(u32::from_be_bytes(*length) as usize);
-        let text = if *stream == STDOUT {
+        let text = if *stream == STDOUT_STREAM_ID {
             &mut output
         } else {
             &mut messages

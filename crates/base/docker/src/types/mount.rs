@@ -28,7 +28,7 @@ pub struct ContainerMount {
 
 impl ContainerMount {
     /// Parses a `Mounts` array, skipping entries with an unexpected shape.
-    pub(super) fn list(mounts: &Value) -> Vec<Self> {
+    pub(super) fn parse_list(mounts: &Value) -> Vec<Self> {
         let entries = mounts.as_array().into_iter().flatten();
         entries
             .filter_map(|entry| Self::deserialize(entry).ok())
@@ -93,7 +93,7 @@ mod tests {
         ] {
             let listed = json!(["other form", { "Type": "volume", "Name": name, "Destination": path, "RW": true }]);
             assert_eq!(
-                ContainerMount::list(&listed)[0].is_data_volume(),
+                ContainerMount::parse_list(&listed)[0].is_data_volume(),
                 is_data,
                 "{path}"
             );

@@ -68,7 +68,7 @@ impl Network {
 
     /// Whether it has the gateway mode `routed` of Docker 27 and later for the family of this
     /// address.
-    pub fn is_routed(&self, ip: IpAddr) -> bool {
+    pub fn has_routed_gateway_mode(&self, ip: IpAddr) -> bool {
         let version = if ip.is_ipv4() { 4 } else { 6 };
         let option = format!("com.docker.network.bridge.gateway_mode_ipv{version}");
         let mode = self

@@ -23,7 +23,7 @@ impl RestartPolicy {
 
     /// Returns the closest policy with which a stopped container stays down when the daemon
     /// restarts, or `None` if this policy already ensures that.
-    pub fn suspended(&self) -> Option<Self> {
+    pub fn without_restart_on_boot(&self) -> Option<Self> {
         match self.name.as_str() {
             "always" => Some(Self::parse("unless-stopped")),
             "on-failure" => Some(Self::parse("no")),

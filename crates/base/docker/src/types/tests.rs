@@ -45,14 +45,14 @@ fn create_event_has_the_service_ports_of_its_labels() {
 #[test]
 fn parses_docker_and_podman_events() {
     use EventAction::{
-        Ended, Health, Network, Other, OutOfMemory, Paused, Renamed, Resumed, Started,
+        Exited, Health, Network, Other, OutOfMemory, Paused, Renamed, Resumed, Started,
     };
     let id = || "ab".to_owned();
     let action_of = |line: Value| parse_event(line.to_string().as_bytes()).action;
     for (action, expected) in [
         ("start", Started(id())),
-        ("die", Ended(id())),
-        ("died", Ended(id())),
+        ("die", Exited(id())),
+        ("died", Exited(id())),
         ("remove", EventAction::Removed(id())),
         ("destroy", EventAction::Removed(id())),
         ("pause", Paused(id())),
@@ -83,7 +83,7 @@ fn parses_docker_and_podman_events() {
     };
     let podman_exit = json!({"containerExitCode": "3", "name": "web"});
     for (action, attributes, expected) in [
-        ("die", json!({"exitCode": "0"}), Ended(id())),
+        ("die", json!({"exitCode": "0"}), Exited(id())),
         ("died", podman_exit, failed),
         ("kill", json!({"signal": "15"}), signalled(Some(15))),
         ("kill", json!(null), signalled(None)),
@@ -294,9 +294,9 @@ fn unknown_states_are_no_error() {
 #[test]
 fn log_is_read_with_whole_frames_broken_ones_or_none() {
     assert_eq!(
-        log_text(b"\x02\0\0\0\0\0\0\x02e\n\x01\0\0\0\0\0\0\x02o\n"),
+        demultiplex_log(b"\x02\0\0\0\0\0\0\x02e\n\x01\0\0\0\0\0\0\x02o\n"),
         "o\ne\n"
     );
-    assert_eq!(log_text(b"\x01\0\0\0\xff\xff\xff\xffcut"), "cut");
-    assert_eq!(log_text(b"a terminal\r\n"), "a terminal\r\n");
+    assert_eq!(demultiplex_log(b"\x01\0\0\0\xff\xff\xff\xffcut"), "cut");
+    assert_eq!(demultiplex_log(b"a terminal\r\n"), "a terminal\r\n");
 }

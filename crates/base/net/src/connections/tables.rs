@@ -10,12 +10,15 @@ use std::{
 use super::{Connection, InstancePort};
 use crate::{
     bind_address,
-    port_owner::{PROCESSES_MAX, process_name, processes, socket_inodes},
-    socket_table::{CLOSE_WAIT, ESTABLISHED, FIN_WAIT_1, LISTEN, SYN_RECEIVED, SocketEntry},
+    port_owner::{PROCESSES_MAX, process_ids, process_name, socket_inodes},
+    socket_table::{
+        STATE_CLOSE_WAIT, STATE_ESTABLISHED, STATE_FIN_WAIT_1, STATE_LISTEN, STATE_SYN_RECEIVED,
+        SocketEntry,
+    },
 };
 
 /// Docker and Podman processes that hold a published port open, although connections bypass them.
-const PORT_HOLDERS: [&str; 3] = ["docker-proxy", "dockerd", "conmon"];
+const PORT_RESERVING_PROCESSES: [&str; 3] = ["docker-proxy", "dockerd", "conmon"];
 /// Lengths of a full container ID, and of the short ID used in catalog records.
 const CONTAINER_ID_CHARS: usize = 64;
 const SHORT_ID_CHARS: usize = 12;
@@ -42,13 +45,16 @@ struct ProcessScan {
 }
 
 /// Returns the filter for each port; `None` if no visible table has its connections.
-pub(super) fn filters(ports: &[InstancePort]) -> Vec<Option<SocketFilter>> {
+pub(super) fn socket_filters(ports: &[InstancePort]) -> Vec<Option<SocketFilter>> {
     let survey = scan_processes();
-    ports.iter().map(|port| survey.filter(port)).collect()
+    ports
+        .iter()
+        .map(|port| survey.filter_for_port(port))
+        .collect()
 }
 
 impl ProcessScan {
-    fn filter(&self, port: &InstancePort) -> Option<SocketFilter> {
+    fn filter_for_port(&self, port: &InstancePort) -> Option<SocketFilter> {
         let address = port.address;
         if port.is_relayed {
             return Some(SocketFilter::Outgoing(address));
@@ -66,13 +72,13 @@ impl ProcessScan {
 
 fn scan_processes() -> ProcessScan {
     let sockets = read_sockets("self").unwrap_or_default().into_iter();
-    let listening = sockets.filter(|socket| socket.state == LISTEN);
+    let listening = sockets.filter(|socket| socket.state == STATE_LISTEN);
     let mut listening: HashMap<_, _> = listening
         .map(|socket| (socket.inode, socket.local))
         .collect();
     let own_network = network_namespace_id("self");
     let mut survey = ProcessScan::default();
-    for process in processes().take(PROCESSES_MAX) {
+    for process in process_ids().take(PROCESSES_MAX) {
         let is_apart = network_namespace_id(&process.to_string())
             .is_some_and(|other| Some(other) != own_network);
         if is_apart && let Some(id) = container_of(process) {
@@ -80,7 +86,7 @@ fn scan_processes() -> ProcessScan {
             *first = older_process(*first, process);
         }
         // Check processes in other namespaces too: systemd may have passed them a host socket.
-        if !PORT_HOLDERS.contains(&&*process_name(process)) {
+        if !PORT_RESERVING_PROCESSES.contains(&&*process_name(process)) {
             let owned = socket_inodes(process).filter_map(|inode| listening.remove(&inode));
             survey.listeners.extend(owned);
         }
@@ -92,14 +98,14 @@ fn scan_processes() -> ProcessScan {
 /// need not be the lower number, since PIDs wrap around.
 fn older_process(one: u32, other: u32) -> u32 {
     /// The position of `starttime` among the fields after the program's name.
-    const START_TIME: usize = 19;
+    const START_TIME_FIELD_INDEX: usize = 19;
     let start_time = |process: &u32| {
         let status = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
         status
             .rsplit_once(") ")?
             .1
             .split(' ')
-            .nth(START_TIME)?
+            .nth(START_TIME_FIELD_INDEX)?
             .parse()
             .ok()
     };
@@ -125,7 +131,7 @@ pub fn ports_of_process(process: u32) -> Vec<(u16, u16)> {
     let inodes: HashSet<_> = socket_inodes(process).collect();
     let mut sockets = read_sockets("self").unwrap_or_default();
     sockets.retain(|socket| {
-        socket.state != LISTEN && (inodes.is_empty() || inodes.contains(&socket.inode))
+        socket.state != STATE_LISTEN && (inodes.is_empty() || inodes.contains(&socket.inode))
     });
     let ports = |socket: &SocketEntry| (socket.local.port(), socket.peer.port());
     sockets.iter().map(ports).collect()
@@ -139,20 +145,20 @@ fn container_of(process: u32) -> Option<String> {
     Some(id[..SHORT_ID_CHARS].to_owned())
 }
 
-pub(super) fn connections(filters: &[Option<SocketFilter>]) -> Vec<Option<Vec<Connection>>> {
+pub(super) fn read_connections(filters: &[Option<SocketFilter>]) -> Vec<Option<Vec<Connection>>> {
     let of_host = read_sockets("self");
     let of_port = |filter: &Option<SocketFilter>| match (*filter)? {
         filter @ SocketFilter::Container(process) => {
-            Some(filter.select(&read_sockets(&process.to_string())?))
+            Some(filter.matching_connections(&read_sockets(&process.to_string())?))
         }
-        filter => Some(filter.select(of_host.as_ref()?)),
+        filter => Some(filter.matching_connections(of_host.as_ref()?)),
     };
     filters.iter().map(of_port).collect()
 }
 
 impl SocketFilter {
-    fn select(self, sockets: &[SocketEntry]) -> Vec<Connection> {
-        let listening = sockets.iter().filter(|socket| socket.state == LISTEN);
+    fn matching_connections(self, sockets: &[SocketEntry]) -> Vec<Connection> {
+        let listening = sockets.iter().filter(|socket| socket.state == STATE_LISTEN);
         let ports = BTreeSet::from_iter(listening.map(|socket| socket.local.port()));
         let connections = sockets.iter().filter_map(|socket| {
             let SocketEntry {
@@ -160,10 +166,13 @@ impl SocketFilter {
             } = *socket;
             // After the server has closed its socket, the end of its response may still be on the
             // way.
-            let is_served = matches!(state, ESTABLISHED | SYN_RECEIVED | FIN_WAIT_1);
+            let is_served = matches!(
+                state,
+                STATE_ESTABLISHED | STATE_SYN_RECEIVED | STATE_FIN_WAIT_1
+            );
             let (is_selected, client) = match self {
                 Self::Outgoing(address) => (
-                    peer == address && matches!(state, ESTABLISHED | CLOSE_WAIT),
+                    peer == address && matches!(state, STATE_ESTABLISHED | STATE_CLOSE_WAIT),
                     local,
                 ),
                 Self::Accepted(address) => (is_served && local == address, peer),
@@ -256,12 +265,12 @@ mod tests {
     #[test]
     fn container_counts_only_what_it_has_accepted_from_outside() {
         let sockets = [
-            ("0.0.0.0:80", "0.0.0.0:0", LISTEN),
-            ("172.17.0.2:80", "10.0.0.1:40000", ESTABLISHED),
-            ("172.17.0.2:80", "10.0.0.2:40000", FIN_WAIT_1),
+            ("0.0.0.0:80", "0.0.0.0:0", STATE_LISTEN),
+            ("172.17.0.2:80", "10.0.0.1:40000", STATE_ESTABLISHED),
+            ("172.17.0.2:80", "10.0.0.2:40000", STATE_FIN_WAIT_1),
             ("172.17.0.2:80", "10.0.0.3:40000", 6),
-            ("127.0.0.1:80", "127.0.0.1:40000", ESTABLISHED),
-            ("172.17.0.2:40000", "10.0.0.4:5432", ESTABLISHED),
+            ("127.0.0.1:80", "127.0.0.1:40000", STATE_ESTABLISHED),
+            ("172.17.0.2:40000", "10.0.0.4:5432", STATE_ESTABLISHED),
         ];
         let sockets = sockets.map(|(local, peer, state)| SocketEntry {
             local: local.parse().unwrap(),
@@ -269,7 +278,9 @@ mod tests {
             state,
             inode: 0,
         });
-        let open = SocketFilter::Container(1).select(&sockets).into_iter();
+        let open = SocketFilter::Container(1)
+            .matching_connections(&sockets)
+            .into_iter();
         let clients = Vec::from_iter(open.map(|connection| connection.client.to_string()));
         assert_eq!(clients, ["10.0.0.1", "10.0.0.2"]);
     }

@@ -123,7 +123,7 @@ impl HttpUrl {
     }
 
     /// The `Authorization` header for credentials in the URL.
-    pub(super) fn credentials(&self) -> Option<String> {
+    pub(super) fn authorization_header(&self) -> Option<String> {
         let userinfo = self.userinfo.as_ref()?;
         let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
         let mut plain: Vec<u8> = percent_decode_str(user).collect();
@@ -367,8 +367,13 @@ mod tests {
                 .map_or_else(|_| "error".to_owned(), |url| url.to_string());
             assert_eq!(joined, url, "{location}");
         }
-        assert!(base.join("y").unwrap().credentials().is_some());
-        assert!(base.join("http://other/").unwrap().credentials().is_none());
+        assert!(base.join("y").unwrap().authorization_header().is_some());
+        assert!(
+            base.join("http://other/")
+                .unwrap()
+                .authorization_header()
+                .is_none()
+        );
     }
 
     #[test]
@@ -397,10 +402,10 @@ mod tests {
             ("a:b%4", "Basic YTpiJTQ="),
         ] {
             let target = parse(&format!("http://{userinfo}@web/"));
-            assert_eq!(target.credentials().as_deref(), Some(header));
+            assert_eq!(target.authorization_header().as_deref(), Some(header));
             assert_eq!(target.to_string(), "http://web/");
         }
-        assert_eq!(parse("http://web/").credentials(), None);
+        assert_eq!(parse("http://web/").authorization_header(), None);
     }
 
     proptest::proptest! {

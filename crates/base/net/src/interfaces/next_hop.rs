@@ -9,7 +9,7 @@ use crate::interface::NextHop;
 /// # Errors
 /// If the netlink request fails.
 #[cfg(target_os = "linux")]
-pub fn way_to(destination: SocketAddr) -> io::Result<NextHop> {
+pub fn next_hop_to(destination: SocketAddr) -> io::Result<NextHop> {
     crate::linux::rtnetlink::next_hop_to(destination).map_err(io::Error::other)
 }
 
@@ -34,7 +34,7 @@ mod tests {
     #[test]
     fn loopback_address_is_an_own_one_in_both_notations() {
         for address in ["127.0.0.1:1", "[::ffff:127.0.0.1]:1"] {
-            assert_eq!(way_to(address.parse().unwrap()).unwrap(), NextHop::Own);
+            assert_eq!(next_hop_to(address.parse().unwrap()).unwrap(), NextHop::Own);
         }
     }
 }

@@ -13,27 +13,27 @@ use std::{
 use rustix::thread::{UnshareFlags, gettid};
 
 use super::rtnetlink::{
-    ADDRESS, ADDRESS_LOCAL, FLAG_UP, LINK_INFO, LINK_INFO_KIND, LINK_MASTER, NEW_ADDRESS, NEW_LINK,
-    ROUTE_GATEWAY, UNICAST, change, interfaces, link_header,
+    IFA_ADDRESS, IFA_LOCAL, IFF_UP, IFLA_INFO_KIND, IFLA_LINKINFO, IFLA_MASTER, RTA_GATEWAY,
+    RTM_NEWADDR, RTM_NEWLINK, RTN_UNICAST, interfaces, link_header, send_change_request,
 };
 use crate::{
     half_open,
     linux::netlink::{
-        self, ACK, CREATE, EXCLUSIVE, IPV4, NetlinkError, attributes::AttributeWriter,
-        exchange_over, protocols::NETLINK_ROUTE,
+        self, AF_INET, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NetlinkError,
+        attributes::AttributeWriter, exchange_over, protocols::NETLINK_ROUTE,
     },
 };
 
 /// `RTM_NEWROUTE`.
-const NEW_ROUTE: u16 = 24;
+const RTM_NEWROUTE: u16 = 24;
 /// `IFLA_NET_NS_PID`, and `IFLA_INFO_DATA` with `VETH_INFO_PEER`.
-const LINK_NAMESPACE: u16 = 19;
-const LINK_INFO_DATA: u16 = 2;
-const VETH_PEER: u16 = 1;
-const VETH: &str = "veth";
+const IFLA_NET_NS_PID: u16 = 19;
+const IFLA_INFO_DATA: u16 = 2;
+const VETH_INFO_PEER: u16 = 1;
+const VETH_LINK_KIND: &str = "veth";
 /// `RT_TABLE_MAIN` and `RTPROT_STATIC`.
-const TABLE_MAIN: u8 = 254;
-const PROTOCOL_STATIC: u8 = 4;
+const RT_TABLE_MAIN: u8 = 254;
+const RTPROT_STATIC: u8 = 4;
 
 /// A client on a bridge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,43 +78,59 @@ impl BridgeClient {
             reason = "only the flag FILES, which is not used here, is unsafe"
         )]
         rustix::thread::unshare(UnshareFlags::NEWNET).map_err(io::Error::from)?;
-        let create = ACK | CREATE | EXCLUSIVE;
-        exchange_over(&host, (NEW_LINK, create), &self.veth_pair(), |_| {})?;
+        let create = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
+        exchange_over(
+            &host,
+            (RTM_NEWLINK, create),
+            &self.veth_pair_request(),
+            |_| {},
+        )?;
         let all = interfaces()?;
-        let own = all.iter().find(|interface| interface.kind == VETH);
+        let own = all
+            .iter()
+            .find(|interface| interface.kind == VETH_LINK_KIND);
         let own = own
             .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?
             .index;
-        change(NEW_LINK, 0, &link_header(own, FLAG_UP))?;
+        send_change_request(RTM_NEWLINK, 0, &link_header(own, IFF_UP))?;
 
-        let mut address = vec![IPV4, self.prefix_bits, 0, 0];
+        let mut address = vec![AF_INET, self.prefix_bits, 0, 0];
         address.extend(own.to_ne_bytes());
         let mut attributes = AttributeWriter::new(&mut address);
-        attributes.bytes(ADDRESS, &self.address.octets());
-        attributes.bytes(ADDRESS_LOCAL, &self.address.octets());
-        change(NEW_ADDRESS, create, &address)?;
+        attributes.put_bytes(IFA_ADDRESS, &self.address.octets());
+        attributes.put_bytes(IFA_LOCAL, &self.address.octets());
+        send_change_request(RTM_NEWADDR, create, &address)?;
 
         // `struct rtmsg` for the default route: family, lengths of the prefixes, type of service,
         // table, origin, scope, type, flags.
-        let mut route = vec![IPV4, 0, 0, 0, TABLE_MAIN, PROTOCOL_STATIC, 0, UNICAST];
+        let mut route = vec![
+            AF_INET,
+            0,
+            0,
+            0,
+            RT_TABLE_MAIN,
+            RTPROT_STATIC,
+            0,
+            RTN_UNICAST,
+        ];
         route.extend([0; 4]);
         let gateway = self.gateway.octets();
-        AttributeWriter::new(&mut route).bytes(ROUTE_GATEWAY, &gateway);
-        change(NEW_ROUTE, create, &route)
+        AttributeWriter::new(&mut route).put_bytes(RTA_GATEWAY, &gateway);
+        send_change_request(RTM_NEWROUTE, create, &route)
     }
 
     /// Builds the request for a veth pair with one end on the bridge and the other in this thread's
     /// namespace. The latter end cannot be brought up until the pair exists.
-    fn veth_pair(self) -> Vec<u8> {
+    fn veth_pair_request(self) -> Vec<u8> {
         let mut peer = link_header(0, 0);
         let thread = gettid().as_raw_pid().to_ne_bytes();
-        AttributeWriter::new(&mut peer).bytes(LINK_NAMESPACE, &thread);
-        let mut pair = link_header(0, FLAG_UP);
+        AttributeWriter::new(&mut peer).put_bytes(IFLA_NET_NS_PID, &thread);
+        let mut pair = link_header(0, IFF_UP);
         let mut attributes = AttributeWriter::new(&mut pair);
-        attributes.bytes(LINK_MASTER, &self.bridge.to_ne_bytes());
-        attributes.nested(LINK_INFO, |info| {
-            info.text(LINK_INFO_KIND, VETH);
-            info.nested(LINK_INFO_DATA, |data| data.bytes(VETH_PEER, &peer));
+        attributes.put_bytes(IFLA_MASTER, &self.bridge.to_ne_bytes());
+        attributes.put_nested(IFLA_LINKINFO, |info| {
+            info.put_string(IFLA_INFO_KIND, VETH_LINK_KIND);
+            info.put_nested(IFLA_INFO_DATA, |data| data.put_bytes(VETH_INFO_PEER, &peer));
         });
         pair
     }

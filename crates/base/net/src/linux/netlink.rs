@@ -12,20 +12,20 @@ pub use netlink_sys::{Socket, protocols};
 /// Length of a message header.
 pub const HEADER_BYTES: usize = 16;
 /// `NLM_F_REQUEST`, `_ACK`, `_EXCL`, `_DUMP`, `_CREATE` and `_APPEND`.
-pub const REQUEST: u16 = 0x1;
-pub const ACK: u16 = 0x4;
-pub const EXCLUSIVE: u16 = 0x200;
-pub const DUMP: u16 = 0x300;
-pub const CREATE: u16 = 0x400;
-pub const APPEND: u16 = 0x800;
+pub const NLM_F_REQUEST: u16 = 0x1;
+pub const NLM_F_ACK: u16 = 0x4;
+pub const NLM_F_EXCL: u16 = 0x200;
+pub const NLM_F_DUMP: u16 = 0x300;
+pub const NLM_F_CREATE: u16 = 0x400;
+pub const NLM_F_APPEND: u16 = 0x800;
 /// `NLMSG_ERROR` and `NLMSG_DONE`.
-pub const ERROR: u16 = 2;
-pub const DONE: u16 = 3;
+pub const NLMSG_ERROR: u16 = 2;
+pub const NLMSG_DONE: u16 = 3;
 /// `AF_INET` and `AF_INET6`.
-pub const IPV4: u8 = 2;
-pub const IPV6: u8 = 10;
+pub const AF_INET: u8 = 2;
+pub const AF_INET6: u8 = 10;
 /// Size of the receive buffer; pieces of a dump are shorter.
-const RECEIVE_BYTES: usize = 64 * 1024;
+const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Reason for a failed request to the kernel.
 #[derive(Debug, thiserror::Error)]
@@ -79,14 +79,14 @@ pub fn exchange_over(
         bytes.extend_from_slice(content);
     });
     socket.send(&request, 0)?;
-    let mut received = Vec::with_capacity(RECEIVE_BYTES);
+    let mut received = Vec::with_capacity(RECEIVE_BUFFER_BYTES);
     loop {
         received.clear();
         socket.recv(&mut received, 0)?;
         for message in Messages(&received) {
             match message.kind {
-                DONE => return Ok(()),
-                ERROR => return message.result().map_err(NetlinkError::Refused),
+                NLMSG_DONE => return Ok(()),
+                NLMSG_ERROR => return message.result().map_err(NetlinkError::Refused),
                 _ => take(message.content),
             }
         }
@@ -103,11 +103,11 @@ pub fn write_message(
     let start = bytes.len();
     bytes.extend_from_slice(&[0; 4]);
     bytes.extend_from_slice(&kind.to_ne_bytes());
-    bytes.extend_from_slice(&(flags | REQUEST).to_ne_bytes());
+    bytes.extend_from_slice(&(flags | NLM_F_REQUEST).to_ne_bytes());
     bytes.extend_from_slice(&sequence.to_ne_bytes());
     bytes.extend_from_slice(&[0; 4]);
     fill(bytes);
-    attributes::pad(bytes);
+    attributes::pad_to_alignment(bytes);
     let length = u32::try_from(bytes.len() - start).expect("invariant: messages are bounded");
     bytes[start..start + 4].copy_from_slice(&length.to_ne_bytes());
 }
@@ -122,7 +122,8 @@ pub struct Message<'a> {
 }
 
 impl Message<'_> {
-    /// Returns the request's result from an [`ERROR`] message, where code 0 is an acknowledgement.
+    /// Returns the request's result from an [`NLMSG_ERROR`] message, where code 0 is an
+    /// acknowledgement.
     ///
     /// # Errors
     /// The error code that the kernel returned.

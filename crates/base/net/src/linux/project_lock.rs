@@ -13,14 +13,14 @@ use std::{
 /// Delay between attempts to take the lock.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of characters of the project name that fit into the socket name.
-const NAME_CHARS: usize = 80;
+const PROJECT_NAME_CHARS_MAX: usize = 80;
 
 /// Error: another process holds the lock.
 #[derive(Debug)]
 pub struct LockHeld;
 
 pub fn lock_name(command: &str, project: &str) -> String {
-    format!("sidecar-{command}-{project:.NAME_CHARS$}")
+    format!("sidecar-{command}-{project:.PROJECT_NAME_CHARS_MAX$}")
 }
 
 /// Takes the lock, which is held until the socket is dropped. Returns `Ok(None)` if abstract

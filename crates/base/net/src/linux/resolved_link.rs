@@ -17,13 +17,13 @@ use std::{
 
 use super::rtnetlink;
 
-const NAME: &str = "sidecar-dns";
+const INTERFACE_NAME: &str = "sidecar-dns";
 /// Fixed interface index. The settings file is named after it, and must exist before the interface
 /// does. The kernel assigns indexes from 1 up, so this one is free.
-const INDEX: u32 = 168_168_168;
+const INTERFACE_INDEX: u32 = 168_168_168;
 const RUNTIME_DIRECTORY: &str = "/run/systemd/resolve";
 
-fn directory() -> PathBuf {
+fn link_settings_directory() -> PathBuf {
     Path::new(RUNTIME_DIRECTORY).join("netif")
 }
 
@@ -44,27 +44,31 @@ pub fn register(zone: &str, server: SocketAddr) -> io::Result<()> {
     let settings = format!(
         "LLMNR=no\nMDNS=no\nDNSSEC=no\nDNSOVERTLS=no\nDEFAULT_ROUTE=no\nSERVERS={address}\nDOMAINS=~{zone}\n"
     );
-    let file = directory().join(INDEX.to_string());
+    let file = link_settings_directory().join(INTERFACE_INDEX.to_string());
     if fs::read_to_string(&file).ok().as_ref() != Some(&settings) {
         unregister();
-        fs::create_dir_all(directory())?;
+        fs::create_dir_all(link_settings_directory())?;
         // resolved must own the directory, as it stores the settings of other interfaces there.
         let owner = fs::metadata(RUNTIME_DIRECTORY)?;
-        chown(directory(), Some(owner.uid()), Some(owner.gid()))?;
+        chown(
+            link_settings_directory(),
+            Some(owner.uid()),
+            Some(owner.gid()),
+        )?;
         fs::write(&file, settings)?;
         fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
     }
-    rtnetlink::add_dummy(NAME, INDEX, server.ip()).map_err(io::Error::other)
+    rtnetlink::add_dummy(INTERFACE_NAME, INTERFACE_INDEX, server.ip()).map_err(io::Error::other)
 }
 
 /// Removes the interface and its settings, if they exist.
 pub fn unregister() {
-    if rtnetlink::delete_link(INDEX).is_err() {
+    if rtnetlink::delete_link(INTERFACE_INDEX).is_err() {
         return;
     }
     // A running resolved deletes the file shortly. Wait for that, so that it does not delete a
     // newly written file instead.
-    let file = directory().join(INDEX.to_string());
+    let file = link_settings_directory().join(INTERFACE_INDEX.to_string());
     for _ in (0..20).take_while(|_| file.exists()) {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }

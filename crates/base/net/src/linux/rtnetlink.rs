@@ -8,58 +8,58 @@ use std::{
 };
 
 use super::netlink::{
-    ACK, CREATE, DUMP, EXCLUSIVE, IPV4, IPV6, NetlinkError,
+    AF_INET, AF_INET6, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NetlinkError,
     attributes::{AttributeReader, AttributeWriter},
     exchange, ip_bytes,
     protocols::NETLINK_ROUTE,
     read_ip,
 };
-use crate::interface::{Interface, LOOPBACK, NextHop};
+use crate::interface::{Interface, LOOPBACK_INDEX, NextHop};
 
 /// A number that no interface has: the kernel counts up from 1.
-const NO_INTERFACE: u32 = i32::MAX as u32;
+const UNUSED_INTERFACE_INDEX: u32 = i32::MAX as u32;
 /// `RTM_NEWLINK`, `RTM_DELLINK` and `RTM_GETLINK`.
-pub(super) const NEW_LINK: u16 = 16;
-const DELETE_LINK: u16 = 17;
-const GET_LINK: u16 = 18;
+pub(super) const RTM_NEWLINK: u16 = 16;
+const RTM_DELLINK: u16 = 17;
+const RTM_GETLINK: u16 = 18;
 /// `struct ifinfomsg`: family, type, index, flags, change.
 const LINK_HEADER_BYTES: usize = 16;
 /// `IFF_UP` and `IFF_LOOPBACK`.
-pub(super) const FLAG_UP: u32 = 1;
-const FLAG_LOOPBACK: u32 = 8;
+pub(super) const IFF_UP: u32 = 1;
+const IFF_LOOPBACK: u32 = 8;
 /// `IFLA_IFNAME`, `IFLA_MASTER`, `IFLA_LINKINFO`, and `IFLA_INFO_KIND` in the latter.
-const LINK_NAME: u16 = 3;
-pub(super) const LINK_MASTER: u16 = 10;
-pub(super) const LINK_INFO: u16 = 18;
-pub(super) const LINK_INFO_KIND: u16 = 1;
+const IFLA_IFNAME: u16 = 3;
+pub(super) const IFLA_MASTER: u16 = 10;
+pub(super) const IFLA_LINKINFO: u16 = 18;
+pub(super) const IFLA_INFO_KIND: u16 = 1;
 /// `RTM_NEWADDR`, `RTM_DELADDR` and `RTM_GETADDR`.
-pub(super) const NEW_ADDRESS: u16 = 20;
-const DELETE_ADDRESS: u16 = 21;
-const GET_ADDRESS: u16 = 22;
+pub(super) const RTM_NEWADDR: u16 = 20;
+const RTM_DELADDR: u16 = 21;
+const RTM_GETADDR: u16 = 22;
 /// `struct ifaddrmsg`: family, prefix length, flags, scope, index.
 const ADDRESS_HEADER_BYTES: usize = 8;
 /// `IFA_ADDRESS` and `IFA_LOCAL`.
-pub(super) const ADDRESS: u16 = 1;
-pub(super) const ADDRESS_LOCAL: u16 = 2;
+pub(super) const IFA_ADDRESS: u16 = 1;
+pub(super) const IFA_LOCAL: u16 = 2;
 /// `IFA_F_NODAD`.
-const FLAG_NO_DAD: u8 = 0x02;
+const IFA_F_NODAD: u8 = 0x02;
 /// `IFA_F_TEMPORARY`, `_DADFAILED`, `_DEPRECATED` and `_TENTATIVE`.
-const FLAGS_UNSTABLE: u8 = 0x01 | 0x08 | 0x20 | 0x40;
+const UNSTABLE_ADDRESS_FLAGS: u8 = 0x01 | 0x08 | 0x20 | 0x40;
 /// `RTM_GETROUTE`.
-const GET_ROUTE: u16 = 26;
+const RTM_GETROUTE: u16 = 26;
 /// `struct rtmsg`: family, lengths of the prefixes, type of service, table, origin, scope, type,
 /// flags.
 const ROUTE_HEADER_BYTES: usize = 12;
 /// `RTA_DST`, `RTA_OIF`, `RTA_GATEWAY`, and `RTA_VIA` for a gateway of the other family.
-const ROUTE_DESTINATION: u16 = 1;
-const ROUTE_INTERFACE: u16 = 4;
-pub(super) const ROUTE_GATEWAY: u16 = 5;
-const ROUTE_VIA: u16 = 18;
+const RTA_DST: u16 = 1;
+const RTA_OIF: u16 = 4;
+pub(super) const RTA_GATEWAY: u16 = 5;
+const RTA_VIA: u16 = 18;
 /// `RTA_PREFSRC`.
-const ROUTE_SOURCE: u16 = 7;
+const RTA_PREFSRC: u16 = 7;
 /// `RTN_UNICAST` and `RTN_LOCAL`.
-pub(super) const UNICAST: u8 = 1;
-const LOCAL: u8 = 2;
+pub(super) const RTN_UNICAST: u8 = 1;
+const RTN_LOCAL: u8 = 2;
 
 /// Lists all interfaces by index, up or down, with their addresses: IPv4 first, each family in the
 /// kernel's order. Unstable IPv6 addresses, which other hosts cannot rely on, are left out.
@@ -69,7 +69,7 @@ const LOCAL: u8 = 2;
 pub fn interfaces() -> Result<Vec<Interface>, NetlinkError> {
     let mut interfaces = BTreeMap::new();
     let every = [0; LINK_HEADER_BYTES];
-    exchange(NETLINK_ROUTE, (GET_LINK, DUMP), &every, |link| {
+    exchange(NETLINK_ROUTE, (RTM_GETLINK, NLM_F_DUMP), &every, |link| {
         interfaces.extend(read_interface(link));
     })?;
     for address in all_addresses()? {
@@ -100,7 +100,7 @@ pub(crate) fn next_hop_to(destination: SocketAddr) -> Result<NextHop, NetlinkErr
 /// Returns the source address of the route to `destination`.
 pub(crate) fn source_towards(destination: IpAddr) -> Option<IpAddr> {
     let read = |route: &[u8]| {
-        read_ip(AttributeReader::new(route.get(ROUTE_HEADER_BYTES..)?).value(ROUTE_SOURCE)?)
+        read_ip(AttributeReader::new(route.get(ROUTE_HEADER_BYTES..)?).get_bytes(RTA_PREFSRC)?)
     };
     route_to((destination, 0).into(), read).ok()?
 }
@@ -112,21 +112,26 @@ fn route_to<T>(
 ) -> Result<Option<T>, NetlinkError> {
     use io::ErrorKind::{HostUnreachable, NetworkUnreachable};
     let ip = destination.ip().to_canonical();
-    let (family, prefix_bits) = family_and_bits(ip);
+    let (family, prefix_bits) = family_and_prefix_length(ip);
     let mut request = vec![family, prefix_bits];
     request.resize(ROUTE_HEADER_BYTES, 0);
     let mut attributes = AttributeWriter::new(&mut request);
-    attributes.bytes(ROUTE_DESTINATION, &ip_bytes(ip));
+    attributes.put_bytes(RTA_DST, &ip_bytes(ip));
     // Every interface has a link-local route, so a scoped address must name its interface.
     if let SocketAddr::V6(scoped) = destination
         && scoped.scope_id() != 0
     {
-        attributes.bytes(ROUTE_INTERFACE, &scoped.scope_id().to_ne_bytes());
+        attributes.put_bytes(RTA_OIF, &scoped.scope_id().to_ne_bytes());
     }
     let mut way = None;
-    let outcome = exchange(NETLINK_ROUTE, (GET_ROUTE, ACK), &request, |route| {
-        way = read(route);
-    });
+    let outcome = exchange(
+        NETLINK_ROUTE,
+        (RTM_GETROUTE, NLM_F_ACK),
+        &request,
+        |route| {
+            way = read(route);
+        },
+    );
     match outcome {
         Err(NetlinkError::Refused(error))
             if matches!(error.kind(), HostUnreachable | NetworkUnreachable) =>
@@ -140,13 +145,13 @@ fn route_to<T>(
 fn read_next_hop(route: &[u8]) -> Option<NextHop> {
     let (header, attributes) = route.split_first_chunk::<ROUTE_HEADER_BYTES>()?;
     let attributes = AttributeReader::new(attributes);
-    let interface = attributes.value(ROUTE_INTERFACE).and_then(read_number);
-    let gateway = attributes.value(ROUTE_GATEWAY);
-    let gateway = gateway.or_else(|| attributes.value(ROUTE_VIA));
+    let interface = attributes.get_bytes(RTA_OIF).and_then(read_u32);
+    let gateway = attributes.get_bytes(RTA_GATEWAY);
+    let gateway = gateway.or_else(|| attributes.get_bytes(RTA_VIA));
     match (header[7], gateway) {
-        (LOCAL, _) => Some(NextHop::Own),
-        (UNICAST, None) => interface.map(NextHop::Direct),
-        (UNICAST, Some(_)) => interface.map(NextHop::Routed),
+        (RTN_LOCAL, _) => Some(NextHop::Own),
+        (RTN_UNICAST, None) => interface.map(NextHop::Direct),
+        (RTN_UNICAST, Some(_)) => interface.map(NextHop::Routed),
         _ => None,
     }
 }
@@ -164,7 +169,7 @@ struct InterfaceAddress {
 impl InterfaceAddress {
     fn has_network(&self) -> bool {
         let is_link_local = matches!(self.ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        let (_, all_bits) = family_and_bits(self.ip);
+        let (_, all_bits) = family_and_prefix_length(self.ip);
         self.prefix_bits < all_bits && !is_link_local
     }
 }
@@ -172,9 +177,14 @@ impl InterfaceAddress {
 fn all_addresses() -> Result<Vec<InterfaceAddress>, NetlinkError> {
     let mut addresses = Vec::new();
     let every = [0; ADDRESS_HEADER_BYTES];
-    exchange(NETLINK_ROUTE, (GET_ADDRESS, DUMP), &every, |address| {
-        addresses.extend(read_address(address));
-    })?;
+    exchange(
+        NETLINK_ROUTE,
+        (RTM_GETADDR, NLM_F_DUMP),
+        &every,
+        |address| {
+            addresses.extend(read_address(address));
+        },
+    )?;
     Ok(addresses)
 }
 
@@ -182,15 +192,15 @@ fn read_address(message: &[u8]) -> Option<InterfaceAddress> {
     let (header, attributes) = message.split_first_chunk::<ADDRESS_HEADER_BYTES>()?;
     let attributes = AttributeReader::new(attributes);
     // On a point-to-point link, `IFA_LOCAL` is this host's address and `IFA_ADDRESS` is the peer's.
-    let ip = attributes.value(ADDRESS_LOCAL);
-    let ip = read_ip(ip.or_else(|| attributes.value(ADDRESS))?)?;
+    let ip = attributes.get_bytes(IFA_LOCAL);
+    let ip = read_ip(ip.or_else(|| attributes.get_bytes(IFA_ADDRESS))?)?;
     Some(InterfaceAddress {
-        interface: read_number(&header[4..])?,
+        interface: read_u32(&header[4..])?,
         ip,
         prefix_bits: header[1],
         // For IPv4 the flag `IFA_F_SECONDARY`, which has the number of `IFA_F_TEMPORARY`, is
         // irrelevant.
-        is_stable: ip.is_ipv4() || header[2] & FLAGS_UNSTABLE == 0,
+        is_stable: ip.is_ipv4() || header[2] & UNSTABLE_ADDRESS_FLAGS == 0,
     })
 }
 
@@ -202,23 +212,23 @@ fn read_interface(link: &[u8]) -> Option<(u32, Interface)> {
         let text = String::from_utf8_lossy(bytes.unwrap_or_default());
         text.trim_end_matches('\0').to_owned()
     };
-    let info = attributes.nested(LINK_INFO);
-    let index = read_number(&header[4..])?;
-    let flags = read_number(&header[8..])?;
+    let info = attributes.get_nested(IFLA_LINKINFO);
+    let index = read_u32(&header[4..])?;
+    let flags = read_u32(&header[8..])?;
     let interface = Interface {
         index,
-        name: text(attributes.value(LINK_NAME)),
-        kind: text(info.and_then(|info| info.value(LINK_INFO_KIND))),
-        master: attributes.value(LINK_MASTER).and_then(read_number),
-        is_up: flags & FLAG_UP != 0,
-        is_loopback: flags & FLAG_LOOPBACK != 0,
+        name: text(attributes.get_bytes(IFLA_IFNAME)),
+        kind: text(info.and_then(|info| info.get_bytes(IFLA_INFO_KIND))),
+        master: attributes.get_bytes(IFLA_MASTER).and_then(read_u32),
+        is_up: flags & IFF_UP != 0,
+        is_loopback: flags & IFF_LOOPBACK != 0,
         addresses: Vec::new(),
         has_network: false,
     };
     Some((index, interface))
 }
 
-pub(super) fn read_number(bytes: &[u8]) -> Option<u32> {
+pub(super) fn read_u32(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_ne_bytes)
 }
 
@@ -228,17 +238,17 @@ pub(super) fn read_number(bytes: &[u8]) -> Option<u32> {
 /// # Errors
 /// Usually missing privileges: this process needs the capability `NET_ADMIN`.
 pub fn add_to_loopback(address: IpAddr) -> Result<(), NetlinkError> {
-    add_address(address, LOOPBACK)
+    add_address(address, LOOPBACK_INDEX)
 }
 
 /// Creates a dummy interface with this address, unless it exists.
 pub(crate) fn add_dummy(name: &str, index: u32, address: IpAddr) -> Result<(), NetlinkError> {
     let add = |kind| {
-        let mut message = link_header(index, FLAG_UP);
+        let mut message = link_header(index, IFF_UP);
         let mut attributes = AttributeWriter::new(&mut message);
-        attributes.text(LINK_NAME, name);
-        attributes.nested(LINK_INFO, |info| info.text(LINK_INFO_KIND, kind));
-        create(NEW_LINK, &message)
+        attributes.put_string(IFLA_IFNAME, name);
+        attributes.put_nested(IFLA_LINKINFO, |info| info.put_string(IFLA_INFO_KIND, kind));
+        create_if_missing(RTM_NEWLINK, &message)
     };
     // Minimal kernels lack the dummy driver, so fall back to an empty bridge.
     add("dummy").or_else(|_| add("bridge"))?;
@@ -247,12 +257,16 @@ pub(crate) fn add_dummy(name: &str, index: u32, address: IpAddr) -> Result<(), N
 
 /// Removes an interface.
 pub(crate) fn delete_link(index: u32) -> Result<(), NetlinkError> {
-    change(DELETE_LINK, 0, &link_header(index, 0))
+    send_change_request(RTM_DELLINK, 0, &link_header(index, 0))
 }
 
 /// Sends a modifying request, and waits for the kernel's acknowledgement.
-pub(super) fn change(kind: u16, flags: u16, message: &[u8]) -> Result<(), NetlinkError> {
-    exchange(NETLINK_ROUTE, (kind, ACK | flags), message, |_| {})
+pub(super) fn send_change_request(
+    kind: u16,
+    flags: u16,
+    message: &[u8],
+) -> Result<(), NetlinkError> {
+    exchange(NETLINK_ROUTE, (kind, NLM_F_ACK | flags), message, |_| {})
 }
 
 /// `struct ifinfomsg`: family and type, index (0 for any), flags, and which of them to change.
@@ -262,16 +276,16 @@ pub(super) fn link_header(index: u32, flags: u32) -> Vec<u8> {
 
 fn add_address(address: IpAddr, index: u32) -> Result<(), NetlinkError> {
     // Skips duplicate address detection, which would delay binding an IPv6 address for a moment.
-    let mut message = address_header(address, FLAG_NO_DAD, index);
+    let mut message = address_header(address, IFA_F_NODAD, index);
     let mut attributes = AttributeWriter::new(&mut message);
-    attributes.bytes(ADDRESS, &ip_bytes(address));
-    attributes.bytes(ADDRESS_LOCAL, &ip_bytes(address));
-    create(NEW_ADDRESS, &message)
+    attributes.put_bytes(IFA_ADDRESS, &ip_bytes(address));
+    attributes.put_bytes(IFA_LOCAL, &ip_bytes(address));
+    create_if_missing(RTM_NEWADDR, &message)
 }
 
 /// Creates an object, unless it exists.
-fn create(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
-    match change(kind, EXCLUSIVE | CREATE, message) {
+fn create_if_missing(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
+    match send_change_request(kind, NLM_F_EXCL | NLM_F_CREATE, message) {
         Err(NetlinkError::Refused(error)) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         result => result,
     }
@@ -284,8 +298,8 @@ fn create(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
 /// If the kernel denies the request.
 pub fn may_change_addresses() -> Result<(), NetlinkError> {
     use io::ErrorKind::{PermissionDenied, Unsupported};
-    let message = address_header(IpAddr::from([127, 0, 0, 1]), 0, NO_INTERFACE);
-    match change(DELETE_ADDRESS, 0, &message) {
+    let message = address_header(IpAddr::from([127, 0, 0, 1]), 0, UNUSED_INTERFACE_INDEX);
+    match send_change_request(RTM_DELADDR, 0, &message) {
         // The request passed the privilege check and failed for the missing interface.
         Err(NetlinkError::Refused(error))
             if !matches!(error.kind(), PermissionDenied | Unsupported) =>
@@ -296,15 +310,15 @@ pub fn may_change_addresses() -> Result<(), NetlinkError> {
     }
 }
 
-pub(super) fn family_and_bits(address: IpAddr) -> (u8, u8) {
+pub(super) fn family_and_prefix_length(address: IpAddr) -> (u8, u8) {
     match address {
-        IpAddr::V4(_) => (IPV4, 32),
-        IpAddr::V6(_) => (IPV6, 128),
+        IpAddr::V4(_) => (AF_INET, 32),
+        IpAddr::V6(_) => (AF_INET6, 128),
     }
 }
 
 fn address_header(address: IpAddr, flags: u8, interface: u32) -> Vec<u8> {
-    let (family, prefix_bits) = family_and_bits(address);
+    let (family, prefix_bits) = family_and_prefix_length(address);
     let mut header = vec![family, prefix_bits, flags, 0];
     header.extend(interface.to_ne_bytes());
     header
@@ -320,9 +334,9 @@ mod tests {
         let mut message = address_header(local, 0, 7);
         let address = |message: &[u8]| read_address(message).map(|address| address.ip);
         assert_eq!(address(&message), None);
-        AttributeWriter::new(&mut message).bytes(ADDRESS, &ip_bytes(peer));
+        AttributeWriter::new(&mut message).put_bytes(IFA_ADDRESS, &ip_bytes(peer));
         assert_eq!(address(&message), Some(peer));
-        AttributeWriter::new(&mut message).bytes(ADDRESS_LOCAL, &ip_bytes(local));
+        AttributeWriter::new(&mut message).put_bytes(IFA_LOCAL, &ip_bytes(local));
         assert_eq!(address(&message), Some(local));
     }
 

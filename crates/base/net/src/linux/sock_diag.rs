@@ -15,10 +15,11 @@ use std::{
 
 use crate::{
     linux::netlink::{
-        ACK, DUMP, IPV4, IPV6, Messages, NetlinkError, Socket, attributes::AttributeReader,
-        connect, exchange, ip_bytes, protocols::NETLINK_SOCK_DIAG, read_ip, write_message,
+        AF_INET, AF_INET6, Messages, NLM_F_ACK, NLM_F_DUMP, NetlinkError, Socket,
+        attributes::AttributeReader, connect, exchange, ip_bytes, protocols::NETLINK_SOCK_DIAG,
+        read_ip, write_message,
     },
-    port_owner::{process_name, processes, socket_inodes},
+    port_owner::{process_ids, process_name, socket_inodes},
 };
 use catalog::Protocol;
 use socket2::SockRef;
@@ -38,24 +39,24 @@ const TCP_ESTABLISHED_OR_SYN_RECV: SocketSelection = (6, 0, (1 << 1) | (1 << 3))
 /// `struct inet_diag_sockid`: two ports, two addresses, interface and cookie.
 pub type SocketId = [u8; 48];
 /// Offsets in `inet_diag_sockid`: source address, destination address, interface and cookie.
-const SOURCE: usize = 4;
-const DESTINATION: usize = 20;
-const INTERFACE: usize = 36;
-const COOKIE: usize = 40;
+const SOURCE_ADDRESS_OFFSET: usize = 4;
+const DESTINATION_ADDRESS_OFFSET: usize = 20;
+const INTERFACE_OFFSET: usize = 36;
+const COOKIE_OFFSET: usize = 40;
 /// Size of `struct inet_diag_msg`, and the offsets of its socket ID and inode. Attributes follow
 /// the struct.
-const MESSAGE_BYTES: usize = 72;
-const IDENTITY: usize = 4;
-const INODE: usize = 68;
+const INET_DIAG_MSG_BYTES: usize = 72;
+const SOCKET_ID_OFFSET: usize = 4;
+const INODE_OFFSET: usize = 68;
 /// `INET_DIAG_CGROUP_ID`, since Linux 5.8.
-const CONTROL_GROUP: u16 = 21;
+const INET_DIAG_CGROUP_ID: u16 = 21;
 /// Size of the buffer for the description of one socket, which has about 150 bytes.
 const DESCRIPTION_BYTES_MAX: usize = 1024;
 /// Maximum number of sockets with one address: one for each thread group of HAProxy.
 const LISTENERS_MAX: usize = 64;
 
 /// Process name of the Docker daemon, which listens on published ports only to reserve them.
-const DOCKERD: &str = "dockerd";
+const DOCKERD_PROCESS_NAME: &str = "dockerd";
 
 /// Returns those of the host's `addresses` where no process is seen to accept connections.
 ///
@@ -80,10 +81,10 @@ pub fn addresses_without_acceptor(
     Ok(addresses)
 }
 
-/// Returns those of the sockets that belong to a process other than [`DOCKERD`].
+/// Returns those of the sockets that belong to a process other than [`DOCKERD_PROCESS_NAME`].
 fn inodes_with_acceptor(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
     let mut owned = BTreeSet::new();
-    for process in processes().filter(|process| process_name(*process) != DOCKERD) {
+    for process in process_ids().filter(|process| process_name(*process) != DOCKERD_PROCESS_NAME) {
         owned.extend(socket_inodes(process).filter(|inode| wanted.remove(inode)));
         if wanted.is_empty() {
             break;
@@ -113,7 +114,7 @@ pub fn destroy_listener(address: SocketAddr) -> Result<(), NetlinkError> {
 /// `from` to `to`. Takes some microseconds, and needs no privilege.
 pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Option<u64> {
     thread_local! {
-        static SOCKET: RefCell<Option<Socket>> = const { RefCell::new(None) };
+        static CACHED_NETLINK_SOCKET: RefCell<Option<Socket>> = const { RefCell::new(None) };
     }
     let canonical =
         |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
@@ -125,9 +126,9 @@ pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
     };
     let mut message = Vec::with_capacity(DESCRIPTION_BYTES_MAX);
     write_message(&mut message, (SOCK_DIAG_BY_FAMILY, 0), 0, |bytes| {
-        bytes.extend(request(family, (number, 0, u32::MAX), &identity));
+        bytes.extend(encode_request(family, (number, 0, u32::MAX), &identity));
     });
-    SOCKET.with_borrow_mut(|kept| {
+    CACHED_NETLINK_SOCKET.with_borrow_mut(|kept| {
         // The socket is cached again only on success, so that a later request cannot read a stale
         // response.
         let socket = kept.take().or_else(|| connect(NETLINK_SOCK_DIAG).ok())?;
@@ -143,7 +144,7 @@ pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
     if 1_u32.checked_shl((*response.content.get(1)?).into()) == Some(TCP_LISTEN.2) {
         return None;
     }
-    let id = attributes(response.content)?.value(CONTROL_GROUP)?;
+    let id = read_attributes(response.content)?.get_bytes(INET_DIAG_CGROUP_ID)?;
     Some(u64::from_ne_bytes(id.try_into().ok()?))
 }
 
@@ -152,12 +153,15 @@ fn encode_socket_id(source: SocketAddr, destination: SocketAddr) -> (u8, SocketI
     let mut identity: SocketId = [0; 48];
     identity[..2].copy_from_slice(&source.port().to_be_bytes());
     identity[2..4].copy_from_slice(&destination.port().to_be_bytes());
-    for (offset, address) in [(SOURCE, source), (DESTINATION, destination)] {
+    for (offset, address) in [
+        (SOURCE_ADDRESS_OFFSET, source),
+        (DESTINATION_ADDRESS_OFFSET, destination),
+    ] {
         let ip = ip_bytes(address.ip());
         identity[offset..offset + ip.len()].copy_from_slice(&ip);
     }
-    identity[COOKIE..].fill(0xff);
-    (if source.is_ipv4() { IPV4 } else { IPV6 }, identity)
+    identity[COOKIE_OFFSET..].fill(0xff);
+    (if source.is_ipv4() { AF_INET } else { AF_INET6 }, identity)
 }
 
 /// Returns the inodes of all listening sockets by their addresses.
@@ -167,7 +171,9 @@ pub fn listening_sockets(protocol: Protocol) -> Result<BTreeMap<SocketAddr, u64>
         Protocol::Udp => UDP_UNCONNECTED,
     };
     let mut inodes = BTreeMap::new();
-    list(selection, &[], |socket| inodes.extend(listener(socket)))?;
+    list_sockets(selection, &[], |socket| {
+        inodes.extend(read_address_and_inode(socket))
+    })?;
     Ok(inodes)
 }
 
@@ -183,31 +189,31 @@ pub(crate) fn has_datagram_socket(address: SocketAddr) -> bool {
 
 /// Returns whether a TCP connection from the port `from` of any host is seen to have arrived at the
 /// port `to`.
-pub(crate) fn has_request(from: u16, to: u16) -> bool {
+pub(crate) fn has_inbound_connection(from: u16, to: u16) -> bool {
     let ports = [to.to_be_bytes(), from.to_be_bytes()].concat();
     let mut is_seen = false;
-    let listed = list(TCP_ESTABLISHED_OR_SYN_RECV, &[], |socket| {
+    let listed = list_sockets(TCP_ESTABLISHED_OR_SYN_RECV, &[], |socket| {
         is_seen |= read_socket_id(socket).is_some_and(|(_, identity)| identity.starts_with(&ports));
     });
     listed.is_ok() && is_seen
 }
 
 /// Passes the `inet_diag_msg` of each selected socket to `take`. `attributes` request further data.
-pub fn list(
+pub fn list_sockets(
     selection: SocketSelection,
     attributes: &[u8],
     mut take: impl FnMut(&[u8]),
 ) -> Result<(), NetlinkError> {
-    let kind = (SOCK_DIAG_BY_FAMILY, DUMP);
-    for family in [IPV4, IPV6] {
-        let request = [&request(family, selection, &[0; 48]), attributes].concat();
+    let kind = (SOCK_DIAG_BY_FAMILY, NLM_F_DUMP);
+    for family in [AF_INET, AF_INET6] {
+        let request = [&encode_request(family, selection, &[0; 48]), attributes].concat();
         exchange(NETLINK_SOCK_DIAG, kind, &request, &mut take)?;
     }
     Ok(())
 }
 
 /// Passes the `inet_diag_msg` of one connection to `take`, in any state.
-pub fn describe(
+pub fn query_connection(
     selection: SocketSelection,
     stream: &TcpStream,
     take: impl FnMut(&[u8]),
@@ -216,21 +222,26 @@ pub fn describe(
     // The kernel finds a socket that is bound to an interface only by that interface. The option is
     // the same for IPv6.
     if let Ok(Some(interface)) = SockRef::from(stream).device_index_v4() {
-        identity[INTERFACE..COOKIE].copy_from_slice(&interface.get().to_ne_bytes());
+        identity[INTERFACE_OFFSET..COOKIE_OFFSET].copy_from_slice(&interface.get().to_ne_bytes());
     }
-    let kind = (SOCK_DIAG_BY_FAMILY, ACK);
-    let request = request(family, selection, &identity);
+    let kind = (SOCK_DIAG_BY_FAMILY, NLM_F_ACK);
+    let request = encode_request(family, selection, &identity);
     exchange(NETLINK_SOCK_DIAG, kind, &request, take).map_err(io::Error::other)
 }
 
 /// Closes a TCP socket of any process, in any state.
 pub fn destroy(family: u8, identity: &SocketId) -> Result<(), NetlinkError> {
-    let request = request(family, (TCP_LISTEN.0, 0, u32::MAX), identity);
-    exchange(NETLINK_SOCK_DIAG, (SOCK_DESTROY, ACK), &request, |_| {})
+    let request = encode_request(family, (TCP_LISTEN.0, 0, u32::MAX), identity);
+    exchange(
+        NETLINK_SOCK_DIAG,
+        (SOCK_DESTROY, NLM_F_ACK),
+        &request,
+        |_| {},
+    )
 }
 
 /// Encodes a `struct inet_diag_req_v2`.
-fn request(
+fn encode_request(
     family: u8,
     (protocol, extensions, states): SocketSelection,
     identity: &SocketId,
@@ -240,31 +251,37 @@ fn request(
 }
 
 /// Attributes of an `inet_diag_msg`.
-pub fn attributes(message: &[u8]) -> Option<AttributeReader<'_>> {
-    message.get(MESSAGE_BYTES..).map(AttributeReader::new)
+pub fn read_attributes(message: &[u8]) -> Option<AttributeReader<'_>> {
+    message.get(INET_DIAG_MSG_BYTES..).map(AttributeReader::new)
 }
 
 /// Family and identity of the socket in an `inet_diag_msg`.
 pub fn read_socket_id(message: &[u8]) -> Option<(u8, SocketId)> {
-    Some((*message.first()?, *message.get(IDENTITY..)?.first_chunk()?))
+    Some((
+        *message.first()?,
+        *message.get(SOCKET_ID_OFFSET..)?.first_chunk()?,
+    ))
 }
 
 /// Peer of the socket in an `inet_diag_msg`.
-pub fn peer(message: &[u8]) -> Option<SocketAddr> {
-    let peer = address(message, 2, DESTINATION)?;
+pub fn read_peer_address(message: &[u8]) -> Option<SocketAddr> {
+    let peer = read_address_at(message, 2, DESTINATION_ADDRESS_OFFSET)?;
     Some(SocketAddr::new(peer.ip().to_canonical(), peer.port()))
 }
 
 /// Address and inode of the socket in an `inet_diag_msg`.
-fn listener(message: &[u8]) -> Option<(SocketAddr, u64)> {
-    let inode = u32::from_ne_bytes(*message.get(INODE..)?.first_chunk()?);
-    Some((address(message, 0, SOURCE)?, inode.into()))
+fn read_address_and_inode(message: &[u8]) -> Option<(SocketAddr, u64)> {
+    let inode = u32::from_ne_bytes(*message.get(INODE_OFFSET..)?.first_chunk()?);
+    Some((
+        read_address_at(message, 0, SOURCE_ADDRESS_OFFSET)?,
+        inode.into(),
+    ))
 }
 
 /// Reads a port and an IP address at these offsets in the identity of an `inet_diag_msg`.
-fn address(message: &[u8], port: usize, ip: usize) -> Option<SocketAddr> {
+fn read_address_at(message: &[u8], port: usize, ip: usize) -> Option<SocketAddr> {
     let (family, identity) = read_socket_id(message)?;
-    let ip = read_ip(&identity[ip..ip + if family == IPV4 { 4 } else { 16 }])?;
+    let ip = read_ip(&identity[ip..ip + if family == AF_INET { 4 } else { 16 }])?;
     Some((ip, u16::from_be_bytes(*identity[port..].first_chunk()?)).into())
 }
 

@@ -23,7 +23,7 @@ use tokio::{
 use super::unix_socket::{receive_descriptors, send_descriptors};
 
 /// Protocol version.
-pub const VERSION: u32 = 1;
+pub const PROTOCOL_VERSION: u32 = 1;
 /// Name of the proxy's socket in the directory that stand-ins mount. The directory outlasts the
 /// sockets.
 pub const SOCKET_NAME: &str = "proxy.sock";
@@ -31,10 +31,10 @@ pub const SOCKET_NAME: &str = "proxy.sock";
 pub const PORTS_MAX: usize = 256;
 /// Reason in [`Message::Refused`] for a port that `sidecar connect` was not asked to open. This is
 /// not an error.
-pub const NOT_REQUESTED: &str = "it is not asked for";
+pub const PORT_NOT_REQUESTED_REASON: &str = "it is not asked for";
 /// Token with which a stand-in's hello message says that it supports `Close`. Older proxies skip
 /// it, as they would an invalid port.
-const CAN_CLOSE: &str = "can-close";
+const CAN_CLOSE_TOKEN: &str = "can-close";
 /// Prefix of a token that names a partner (a service that shares a host name), in a hello and on a
 /// stand-in's command line.
 pub const PARTNER_PREFIX: &str = "partner=";
@@ -44,7 +44,7 @@ pub const PARTNERS_MAX: usize = 8;
 /// and may be cut off.
 const MESSAGE_BYTES_MAX: usize = 4096;
 /// Listen backlog. It is large because all stand-ins of a host connect at once when a proxy starts.
-const BACKLOG: i32 = 1024;
+const LISTEN_BACKLOG: i32 = 1024;
 
 /// One packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,17 +100,17 @@ pub fn parse_partner(word: &str) -> Option<String> {
 pub fn drop_syns(listener: BorrowedFd<'_>) -> io::Result<()> {
     // Operation codes from linux/bpf_common.h. The packet begins with its TCP header (RFC 9293,
     // 3.1).
-    const LOAD_BYTE: u16 = 0x30;
-    const JUMP_IF_SET: u16 = 0x45;
-    const RETURN: u16 = 0x06;
+    const OP_LOAD_BYTE: u16 = 0x30;
+    const OP_JUMP_IF_SET: u16 = 0x45;
+    const OP_RETURN: u16 = 0x06;
     const FLAGS_OFFSET: u32 = 13;
     const SYN: u32 = 0x02;
 
     SockRef::from(&listener).attach_filter(&[
-        SockFilter::new(LOAD_BYTE, 0, 0, FLAGS_OFFSET),
-        SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
-        SockFilter::new(RETURN, 0, 0, 0),
-        SockFilter::new(RETURN, 0, 0, u32::MAX),
+        SockFilter::new(OP_LOAD_BYTE, 0, 0, FLAGS_OFFSET),
+        SockFilter::new(OP_JUMP_IF_SET, 0, 1, SYN),
+        SockFilter::new(OP_RETURN, 0, 0, 0),
+        SockFilter::new(OP_RETURN, 0, 0, u32::MAX),
     ])
 }
 
@@ -129,7 +129,7 @@ impl Message {
             "stand-in" => Self::Hello {
                 version: words.next()?.parse().ok()?,
                 service: words.next()?.to_owned(),
-                can_close: words.clone().any(|word| word == CAN_CLOSE),
+                can_close: words.clone().any(|word| word == CAN_CLOSE_TOKEN),
                 partners: words
                     .clone()
                     .filter_map(parse_partner)
@@ -160,7 +160,7 @@ impl fmt::Display for Message {
             } => {
                 write!(f, "stand-in {version} {service}")?;
                 if *can_close {
-                    write!(f, " {CAN_CLOSE}")?;
+                    write!(f, " {CAN_CLOSE_TOKEN}")?;
                 }
                 for port in ports {
                     write!(f, " {}", format_port(*port))?;
@@ -191,7 +191,7 @@ pub(super) fn listen_as(directory: &Path, name: &str) -> io::Result<UnixListener
     let _ = std::fs::remove_file(&fresh);
     let socket = packet_socket()?;
     socket.bind(&SockAddr::unix(&fresh)?)?;
-    socket.listen(BACKLOG)?;
+    socket.listen(LISTEN_BACKLOG)?;
     // Make the socket world-writable, as root without capabilities cannot open another user's
     // socket. The proxy checks each peer's user instead.
     rustix::fs::chmod(&fresh, rustix::fs::Mode::from_raw_mode(0o666))?;
@@ -252,7 +252,7 @@ impl StandInChannel {
     }
 
     /// Shuts down the write half, and waits until the peer has done the same.
-    pub async fn finish(&self) {
+    pub async fn shut_down_and_wait(&self) {
         // Fails only if the peer has gone.
         let _ = SockRef::from(&self.0).shutdown(std::net::Shutdown::Write);
         while self.receive().await.is_ok() {}
@@ -267,7 +267,7 @@ mod tests {
     fn recorded_messages_of_version_1_are_read_and_written() {
         let recording = include_str!("../../tests/vectors/stand_in/1.txt");
         let lines = recording.lines().filter(|line| !line.starts_with('#'));
-        let released = sys::release_fixtures::lines("stand-in");
+        let released = sys::release_fixtures::fixture_lines("stand-in");
         let lines = lines.chain(released.iter().map(String::as_str));
         let mut kinds = std::collections::HashSet::new();
         for text in lines.map(|line| &line[2..]) {

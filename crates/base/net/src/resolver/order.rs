@@ -9,18 +9,21 @@ use std::{
 
 /// Sorts by reachability. `source` is the address from which packets to a destination leave. Equal
 /// addresses keep the order of the name server.
-pub(super) fn sort(addresses: &mut [IpAddr], source: impl Fn(IpAddr) -> Option<IpAddr>) {
+pub(super) fn sort_by_reachability(
+    addresses: &mut [IpAddr],
+    source: impl Fn(IpAddr) -> Option<IpAddr>,
+) {
     if addresses.len() < 2 {
         return;
     }
     addresses.sort_by_cached_key(|&address| {
         let source = source(address);
-        let (label, precedence) = policy(address);
+        let (label, precedence) = label_and_precedence(address);
         let scope = scope(address);
         (
             source.is_none(),
             source.is_none_or(|source| self::scope(source) != scope),
-            source.is_none_or(|source| policy(source).0 != label),
+            source.is_none_or(|source| label_and_precedence(source).0 != label),
             Reverse(precedence),
             scope,
         )
@@ -28,7 +31,7 @@ pub(super) fn sort(addresses: &mut [IpAddr], source: impl Fn(IpAddr) -> Option<I
 }
 
 /// Label and precedence: the default table of RFC 6724, section 2.1.
-fn policy(address: IpAddr) -> (u8, u8) {
+fn label_and_precedence(address: IpAddr) -> (u8, u8) {
     let IpAddr::V6(v6) = address else {
         return (4, 35);
     };
@@ -43,13 +46,17 @@ fn policy(address: IpAddr) -> (u8, u8) {
 
 /// Returns the scope of a unicast address. Link-local sorts before global.
 fn scope(address: IpAddr) -> u8 {
-    const LINK: u8 = 2;
-    const GLOBAL: u8 = 14;
+    const LINK_LOCAL_SCOPE: u8 = 2;
+    const GLOBAL_SCOPE: u8 = 14;
     let is_link = match address {
         IpAddr::V4(v4) => v4.is_loopback() || v4.is_link_local(),
         IpAddr::V6(v6) => v6.is_loopback() || v6.is_unicast_link_local(),
     };
-    if is_link { LINK } else { GLOBAL }
+    if is_link {
+        LINK_LOCAL_SCOPE
+    } else {
+        GLOBAL_SCOPE
+    }
 }
 
 #[cfg(test)]
@@ -67,7 +74,7 @@ mod tests {
                 .copied()
                 .find(|from| from.is_ipv4() == to.is_ipv4())
         };
-        sort(&mut addresses, source);
+        sort_by_reachability(&mut addresses, source);
         addresses.iter().map(IpAddr::to_string).collect()
     }
 

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::settings::ResolvConf;
-use crate::interfaces::any_source;
+use crate::interfaces::unspecified_source_for;
 use sys::process::descriptors;
 
 /// Time for each server in the first round. A dead first server must not use up the time of a
@@ -156,7 +156,7 @@ async fn exchange(server: SocketAddr, query: &Message, is_tcp_only: bool) -> io:
 }
 
 async fn exchange_udp(server: SocketAddr, query: &Message, bytes: &[u8]) -> io::Result<Message> {
-    let socket = UdpSocket::bind(any_source(server.ip())).await?;
+    let socket = UdpSocket::bind(unspecified_source_for(server.ip())).await?;
     socket.connect(server).await?;
     socket.send(bytes).await?;
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];

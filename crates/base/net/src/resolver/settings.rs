@@ -13,9 +13,9 @@ use crate::interfaces::interfaces;
 /// libc's limits on name servers, `timeout`, `attempts` and `ndots`. Since glibc 2.26, the search
 /// list has no limit.
 const SERVERS_MAX: usize = 3;
-const TIMEOUT_MAX: u32 = 30;
+const TIMEOUT_SECS_MAX: u32 = 30;
 const ATTEMPTS_MAX: u32 = 5;
-const DOTS_MAX: u32 = 15;
+const NDOTS_MAX: u32 = 15;
 
 /// The settings of name resolution.
 #[derive(Debug, Clone)]
@@ -44,7 +44,7 @@ impl ResolvConf {
             tracing::debug!(%error, "skipping a part of /etc/resolv.conf");
         }
         let servers = config.nameservers.iter().take(SERVERS_MAX);
-        let mut servers: Vec<_> = servers.map(|ip| server(ip, port)).collect();
+        let mut servers: Vec<_> = servers.map(|ip| name_server_address(ip, port)).collect();
         if servers.is_empty() {
             servers.push((Ipv4Addr::LOCALHOST, port).into());
         }
@@ -58,8 +58,8 @@ impl ResolvConf {
                 .iter()
                 .filter_map(|domain| Name::from_ascii(domain).ok())
                 .collect(),
-            dots: config.ndots.min(DOTS_MAX) as usize,
-            timeout: Duration::from_secs(config.timeout.clamp(1, TIMEOUT_MAX).into()),
+            dots: config.ndots.min(NDOTS_MAX) as usize,
+            timeout: Duration::from_secs(config.timeout.clamp(1, TIMEOUT_SECS_MAX).into()),
             attempts: config.attempts.clamp(1, ATTEMPTS_MAX),
             rotates: config.rotate,
             is_tcp_only: config.use_vc,
@@ -68,7 +68,7 @@ impl ResolvConf {
     }
 
     /// The absolute names that `name` may stand for, in the order of their queries.
-    pub(super) fn candidates(&self, name: &str) -> Result<Vec<Name>, String> {
+    pub(super) fn candidate_names(&self, name: &str) -> Result<Vec<Name>, String> {
         let mut given =
             Name::from_ascii(name).map_err(|error| format!("not a host name: {error}"))?;
         if given.is_fqdn() {
@@ -93,7 +93,7 @@ impl ResolvConf {
 }
 
 /// The socket address of a name server. A link-local address may name its interface.
-fn server(ip: &ScopedIp, port: u16) -> SocketAddr {
+fn name_server_address(ip: &ScopedIp, port: u16) -> SocketAddr {
     match ip {
         ScopedIp::V6(ip, Some(scope)) => {
             let by_name = || interfaces().into_iter().find(|link| link.name == *scope);
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     fn candidates(text: &str, name: &str) -> String {
-        let names = ResolvConf::parse(text.as_bytes(), 53).candidates(name);
+        let names = ResolvConf::parse(text.as_bytes(), 53).candidate_names(name);
         Vec::from_iter(names.unwrap().iter().map(Name::to_ascii)).join(" ")
     }
 

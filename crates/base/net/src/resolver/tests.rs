@@ -214,10 +214,13 @@ async fn cname_truncated_and_srv_answers_are_resolved() {
     let (resolver, _files) = resolver(&[server], "nameserver 127.0.0.1\nsearch lab\n").await;
     assert_eq!(lookup(&resolver, "db").await, "10.0.0.7 10.0.0.8");
     assert_eq!(lookup(&resolver, "b.lab").await, "fd00::7");
-    let endpoints = resolver.endpoints("_sidecar._tcp.lab", 1).await.unwrap();
+    let endpoints = resolver
+        .lookup_socket_addresses("_sidecar._tcp.lab", 1)
+        .await
+        .unwrap();
     let expected = ["10.0.0.7:7950", "[fd00::7]:7946"];
     assert_eq!(endpoints, expected.map(|address| address.parse().unwrap()));
-    let endpoints = resolver.endpoints("a.lab", 1).await.unwrap();
+    let endpoints = resolver.lookup_socket_addresses("a.lab", 1).await.unwrap();
     assert_eq!(endpoints, ["10.0.0.7:1".parse().unwrap()]);
 }
 

@@ -17,7 +17,7 @@ use super::{ResolveError, ResolvedAddresses, Resolver};
 use crate::interfaces::source_towards;
 
 /// Maximum number of concurrent lookups, and of queued results.
-const LOOKUPS_MAX: usize = 32;
+const CONCURRENT_LOOKUPS_MAX: usize = 32;
 
 /// Tracks the current address of each name in a set.
 #[derive(Debug)]
@@ -28,8 +28,8 @@ pub struct NameTracker {
     family: Option<IpAddr>,
     names: BTreeMap<String, TrackedName>,
     slots: Arc<Semaphore>,
-    lookups_tx: mpsc::Sender<Lookup>,
-    lookups_rx: mpsc::Receiver<Lookup>,
+    lookups_tx: mpsc::Sender<LookupResult>,
+    lookups_rx: mpsc::Receiver<LookupResult>,
 }
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ struct TrackedName {
 }
 
 #[derive(Debug)]
-struct Lookup {
+struct LookupResult {
     name: String,
     result: Result<ResolvedAddresses, ResolveError>,
 }
@@ -52,13 +52,13 @@ struct Lookup {
 impl NameTracker {
     /// Creates a tracker that repeats each lookup after `interval`.
     pub fn new(resolver: Resolver, interval: Duration) -> Self {
-        let (lookups_tx, lookups_rx) = mpsc::channel(LOOKUPS_MAX);
+        let (lookups_tx, lookups_rx) = mpsc::channel(CONCURRENT_LOOKUPS_MAX);
         Self {
             resolver,
             interval,
             family: None,
             names: BTreeMap::new(),
-            slots: Arc::new(Semaphore::new(LOOKUPS_MAX)),
+            slots: Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX)),
             lookups_tx,
             lookups_rx,
         }
@@ -102,7 +102,11 @@ impl NameTracker {
                 let result = resolver.addresses(&name).await;
                 drop(slot);
                 let name = name.clone();
-                if lookups_tx.send(Lookup { name, result }).await.is_err() {
+                if lookups_tx
+                    .send(LookupResult { name, result })
+                    .await
+                    .is_err()
+                {
                     return;
                 }
                 tokio::time::sleep(interval).await;
@@ -125,7 +129,7 @@ impl NameTracker {
     /// Applies lookup results until an address or an error changes. Cancel safe.
     pub async fn changed(&mut self) {
         // The tracker holds a sender, so the channel never closes.
-        while let Some(Lookup { name, result }) = self.lookups_rx.recv().await {
+        while let Some(LookupResult { name, result }) = self.lookups_rx.recv().await {
             let Some(tracked) = self.names.get_mut(&name) else {
                 continue;
             };
@@ -169,7 +173,7 @@ impl NameTracker {
     /// Returns the name's other addresses in the same family. They are in ascending order, starting
     /// after the current one and wrapping around, so repeatedly switching to the first visits them
     /// all.
-    pub fn alternatives(&self, name: &str) -> Vec<IpAddr> {
+    pub fn alternative_addresses(&self, name: &str) -> Vec<IpAddr> {
         let tracked = self.names.get(name);
         let Some((tracked, current)) = tracked.and_then(|name| Some((name, name.address?))) else {
             return Vec::new();
@@ -180,8 +184,8 @@ impl NameTracker {
         others
     }
 
-    /// Makes one of the [`Self::alternatives`] the address of a name.
-    pub fn switch(&mut self, name: &str, address: IpAddr) {
+    /// Makes one of the [`Self::alternative_addresses`] the address of a name.
+    pub fn switch_address(&mut self, name: &str, address: IpAddr) {
         if let Some(tracked) = self.names.get_mut(name) {
             tracked.address = Some(address);
         }
@@ -249,8 +253,8 @@ mod tests {
         tracker.insert("not a name", Some(second));
         tracker.names.get_mut("not a name").unwrap().resolved = listed.into();
         for expected in [[third, first], [first, second], [second, third]] {
-            assert_eq!(tracker.alternatives("not a name"), expected);
-            tracker.switch("not a name", expected[0]);
+            assert_eq!(tracker.alternative_addresses("not a name"), expected);
+            tracker.switch_address("not a name", expected[0]);
         }
     }
 

@@ -178,7 +178,7 @@ fn ssl_cert_variables_replace_the_default_paths() {
             file: Some(at("file")),
             directories: vec![at("directory")],
         };
-        let loaded = load(&named, default).map_err(|error| error.to_string())?;
+        let loaded = load_roots(&named, default).map_err(|error| error.to_string())?;
         let files = names.iter().zip(&certificates);
         let files = files.filter(|(_, certificate)| loaded.contains(certificate));
         Ok::<_, String>(Vec::from_iter(files.map(|(name, _)| *name)))

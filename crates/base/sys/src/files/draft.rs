@@ -12,18 +12,18 @@ use std::{
 };
 
 /// Default file mode: read and write for all, restricted only by the umask.
-pub const DEFAULT_MODE: u32 = 0o666;
+pub const DEFAULT_FILE_MODE: u32 = 0o666;
 
 /// A temporary file with the new content. It is deleted on drop, unless it was renamed to its
 /// target.
 #[derive(Debug)]
-pub struct Draft {
+pub struct DraftFile {
     path: PathBuf,
     file: File,
     is_in_place: bool,
 }
 
-impl Draft {
+impl DraftFile {
     /// Creates an empty temporary file with `mode`, less the umask. `path` must be in the same
     /// directory as the file to replace.
     pub fn create(path: PathBuf, mode: u32) -> io::Result<Self> {
@@ -85,7 +85,7 @@ impl Draft {
     }
 }
 
-impl Drop for Draft {
+impl Drop for DraftFile {
     fn drop(&mut self) {
         if !self.is_in_place {
             // If the removal fails, the next draft replaces the file.
@@ -114,7 +114,8 @@ mod tests {
         let target = directory.path().join("file");
         fs::write(&target, "old").unwrap();
         let draft = || {
-            let mut draft = Draft::create(target.with_extension("new"), DEFAULT_MODE).unwrap();
+            let mut draft =
+                DraftFile::create(target.with_extension("new"), DEFAULT_FILE_MODE).unwrap();
             draft.write(b"new").unwrap();
             draft
         };
@@ -131,7 +132,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file.new");
         fs::write(&path, "left over").unwrap();
-        let draft = Draft::create(path, 0o600).unwrap();
+        let draft = DraftFile::create(path, 0o600).unwrap();
         let metadata = fs::metadata(draft.path()).unwrap();
         assert_eq!((metadata.mode() & 0o777, metadata.len()), (0o600, 0));
     }

@@ -42,7 +42,7 @@ impl FileWatcher {
 
     /// Counts each change of `reload_rx` as a change of the files.
     #[must_use]
-    pub fn reloaded_by(mut self, reload_rx: watch::Receiver<u64>) -> Self {
+    pub fn with_reload_trigger(mut self, reload_rx: watch::Receiver<u64>) -> Self {
         self.reload_rx = Some(reload_rx);
         self
     }
@@ -82,7 +82,7 @@ impl FileWatcher {
     }
 
     /// Makes the next poll count as a change, for example after a failed read.
-    pub fn retry(&mut self) {
+    pub fn force_next_change(&mut self) {
         self.seen = None;
     }
 }
@@ -96,7 +96,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         let (reload_tx, reload_rx) = watch::channel(0);
-        let mut watcher = FileWatcher::new(&[&path]).reloaded_by(reload_rx);
+        let mut watcher = FileWatcher::new(&[&path]).with_reload_trigger(reload_rx);
         assert!(!watcher.changed().await, "a missing file is reported, too");
         let quiet = Duration::from_secs(60);
         let next = tokio::time::timeout(quiet, watcher.changed());
@@ -105,7 +105,7 @@ mod tests {
         assert!(!watcher.changed().await);
         reload_tx.send_replace(1);
         assert!(watcher.changed().await);
-        watcher.retry();
+        watcher.force_next_change();
         assert!(!watcher.changed().await);
         let next = tokio::time::timeout(quiet, watcher.changed());
         assert!(next.await.is_err());

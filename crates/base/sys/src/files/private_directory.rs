@@ -16,10 +16,10 @@ use rustix::{
     process::geteuid,
 };
 
-const MODE: u32 = 0o700;
+const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
 /// Name of the lock file. The directory itself cannot be locked, because NFS locks only files that
 /// are open for writing.
-const LOCK_FILE: &str = "agent.lock";
+const LOCK_FILE_NAME: &str = "agent.lock";
 
 /// Reason why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -83,7 +83,10 @@ pub fn has_usable_parent(path: &Path) -> bool {
 /// # Errors
 /// If that fails, or it exists and is not private.
 pub fn create(path: &Path) -> Result<(), DirectoryError> {
-    DirBuilder::new().recursive(true).mode(MODE).create(path)?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(PRIVATE_DIRECTORY_MODE)
+        .create(path)?;
     require_private(&fs::symlink_metadata(path)?, geteuid().as_raw())
 }
 
@@ -93,7 +96,7 @@ pub fn create(path: &Path) -> Result<(), DirectoryError> {
 /// As [`create`], or if another process has the lock.
 pub fn lock(path: &Path) -> Result<File, DirectoryError> {
     create(path)?;
-    let file = File::create(path.join(LOCK_FILE))?;
+    let file = File::create(path.join(LOCK_FILE_NAME))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(DirectoryError::Locked),
@@ -105,7 +108,7 @@ fn require_private(metadata: &Metadata, expected: u32) -> Result<(), DirectoryEr
     match (metadata.uid(), metadata.mode() & 0o777) {
         _ if !metadata.is_dir() => Err(DirectoryError::NotDirectory),
         (found, _) if found != expected => Err(DirectoryError::Owner { found, expected }),
-        (_, MODE) => Ok(()),
+        (_, PRIVATE_DIRECTORY_MODE) => Ok(()),
         (_, mode) => Err(DirectoryError::Mode(mode)),
     }
 }

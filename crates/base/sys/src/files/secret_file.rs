@@ -16,18 +16,18 @@ use crate::{
 };
 
 /// Maximum size of a secret file, in bytes. It allows a few comment lines per secret.
-pub const FILE_BYTES_MAX: u64 = 64 << 10;
+pub const SECRET_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The text of a file.
 ///
 /// # Errors
 /// As [`user_file::read`].
 pub async fn read(path: &Path) -> io::Result<Zeroizing<String>> {
-    user_file::read_async(path, FILE_BYTES_MAX).await
+    user_file::read_async(path, SECRET_FILE_BYTES_MAX).await
 }
 
 /// Lines with content, numbered from 1. Skips blank lines and those that begin with `#`.
-pub fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+pub fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let lines = text.lines().enumerate();
     let lines = lines.map(|(index, line)| (index + 1, invisible::trim(line)));
     lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
@@ -35,7 +35,7 @@ pub fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 
 /// Calls `take` with the file's text, immediately and after each change, until `shutdown`. An error
 /// from `take` is reported as a problem until a later call succeeds.
-pub async fn follow(
+pub async fn watch_and_reload(
     path: PathBuf,
     shutdown: CancellationToken,
     mut take: impl FnMut(io::Result<Zeroizing<String>>) -> Result<(), Problem>,
@@ -49,7 +49,7 @@ pub async fn follow(
     {
         let text = read(&path).await;
         if text.is_err() {
-            watcher.retry();
+            watcher.force_next_change();
         }
         reporter.set(take(text).err());
     }

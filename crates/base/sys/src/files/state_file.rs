@@ -36,15 +36,15 @@ use zeroize::Zeroizing;
 
 use crate::{
     backoff::Backoff,
-    files::draft::{DEFAULT_MODE, Draft, sync_directory_of},
+    files::draft::{DEFAULT_FILE_MODE, DraftFile, sync_directory_of},
     json, lock,
-    task::blocking,
+    task::run_blocking_work,
 };
 
 /// Created to test whether the directory is writable.
-const PROBE_FILE: &str = "write-test";
+const WRITE_TEST_FILE_NAME: &str = "write-test";
 /// Backoff for retrying failed writes.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
+const WRITE_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
 
 /// Definition of one file in the state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -129,10 +129,10 @@ impl StateFile {
         let mode = if self.kind == RetentionPolicy::Secret {
             0o600
         } else {
-            DEFAULT_MODE
+            DEFAULT_FILE_MODE
         };
         let replace = || {
-            let mut draft = Draft::create(beside("new"), mode)?;
+            let mut draft = DraftFile::create(beside("new"), mode)?;
             draft.write(content)?;
             if let Some(suffix) = backup {
                 ignore_not_found(fs::rename(&path, beside(suffix)))?;
@@ -157,9 +157,9 @@ impl StateFile {
 /// Returns a file's format version, and parses nothing after it: in a newer format the rest may be
 /// anything, or may have been truncated by the read limit.
 fn version_of(content: &[u8]) -> u64 {
-    struct Search<'a>(&'a mut u64);
+    struct VersionVisitor<'a>(&'a mut u64);
 
-    impl<'de> Visitor<'de> for Search<'_> {
+    impl<'de> Visitor<'de> for VersionVisitor<'_> {
         type Value = ();
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -181,7 +181,8 @@ fn version_of(content: &[u8]) -> u64 {
     let mut version = 1;
     // Stopping in the middle of the object yields an error, so ignore it. The file's own parser
     // reports real corruption.
-    let _ = serde_json::Deserializer::from_slice(content).deserialize_map(Search(&mut version));
+    let _ =
+        serde_json::Deserializer::from_slice(content).deserialize_map(VersionVisitor(&mut version));
     version
 }
 
@@ -201,19 +202,19 @@ fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 /// The state directory of a running agent. Cheap to clone. The default has no directory, and stores
 /// nothing.
 #[derive(Clone, Default)]
-pub struct StateDirectory(Option<Arc<Shared>>);
+pub struct StateDirectory(Option<Arc<StateDirectoryInner>>);
 
-struct Shared {
+struct StateDirectoryInner {
     path: PathBuf,
     /// Whether the directory was writable at the start.
     was_writable: bool,
     /// Locked while files are written.
-    pending: Mutex<Pending>,
+    pending: Mutex<PendingWrites>,
     failed: Notify,
 }
 
 #[derive(Default)]
-struct Pending {
+struct PendingWrites {
     /// Newest content of each file that is not on disk yet.
     contents: BTreeMap<StateFile, Zeroizing<Vec<u8>>>,
     /// Backup suffix for each file whose old copy must be kept on the next write.
@@ -235,7 +236,7 @@ impl StateDirectory {
     /// `is_required`; otherwise the agent runs without it. Blocks.
     pub fn open(path: &Path, is_required: bool) -> Self {
         let failure = fs::create_dir_all(path)
-            .and_then(|()| probe(path, b""))
+            .and_then(|()| test_write(path, b""))
             .err();
         if let Some(error) = failure.as_ref().filter(|_| !is_required) {
             info!(
@@ -245,13 +246,13 @@ impl StateDirectory {
             );
             return Self::default();
         }
-        let shared = Shared {
+        let shared = StateDirectoryInner {
             path: path.to_owned(),
             was_writable: failure.is_none(),
             pending: Mutex::default(),
             failed: Notify::new(),
         };
-        shared.report(&mut lock(&shared.pending), failure);
+        shared.report_write_failure(&mut lock(&shared.pending), failure);
         Self(Some(Arc::new(shared)))
     }
 
@@ -277,12 +278,12 @@ impl StateDirectory {
             Err(error) => error,
         };
         match error.downcast::<NewerFormatError>() {
-            Ok(later) => shared.set_aside(file, &later),
+            Ok(later) => shared.set_aside_newer_file(file, &later),
             Err(error) => {
                 let path = shared.path.join(file.name);
                 warn!(file = %path.display(), %error, "cannot read the saved state: {}", file.loss_effect);
                 if file.kind == RetentionPolicy::Secret {
-                    self.back_up(file, "unreadable");
+                    self.back_up_on_next_write(file, "unreadable");
                 }
             }
         }
@@ -301,7 +302,7 @@ impl StateDirectory {
     }
 
     /// Makes the next write of `file` keep the current copy, renamed with `suffix`.
-    pub fn back_up(&self, file: StateFile, suffix: &str) {
+    pub fn back_up_on_next_write(&self, file: StateFile, suffix: &str) {
         if let Some(shared) = &self.0 {
             lock(&shared.pending)
                 .backups
@@ -315,7 +316,7 @@ impl StateDirectory {
         let mut pending = lock(&shared.pending);
         shared.flush(&mut pending);
         // Write some bytes, because creating an empty file can succeed on a full disk.
-        pending.contents.is_empty() && probe(&shared.path, b"test").is_ok()
+        pending.contents.is_empty() && test_write(&shared.path, b"test").is_ok()
     }
 
     /// Replaces a file. Returns whether the content is on disk now. Blocks.
@@ -331,7 +332,7 @@ impl StateDirectory {
     /// Async version of [`StateDirectory::save`].
     pub async fn save_async(&self, file: StateFile, content: Vec<u8>) -> bool {
         let directory = self.clone();
-        blocking(move || directory.save(file, content)).await
+        run_blocking_work(move || directory.save(file, content)).await
     }
 
     /// Replaces a file with a document, see [`StateFile::encode`]. Returns whether it is on disk
@@ -342,18 +343,18 @@ impl StateDirectory {
 
     /// Retries failed writes with backoff, for as long as the agent runs.
     pub async fn retry_failed_writes(self) {
-        let mut backoff = BACKOFF;
+        let mut backoff = WRITE_RETRY_BACKOFF;
         while let Some(shared) = self.0.clone() {
             shared.failed.notified().await;
             sleep_until(backoff.next_deadline()).await;
-            blocking(move || shared.flush(&mut lock(&shared.pending))).await;
+            run_blocking_work(move || shared.flush(&mut lock(&shared.pending))).await;
         }
     }
 }
 
-impl Shared {
+impl StateDirectoryInner {
     /// Renames a file written in a newer format, and reports that until the agent exits.
-    fn set_aside(&self, file: StateFile, later: &NewerFormatError) {
+    fn set_aside_newer_file(&self, file: StateFile, later: &NewerFormatError) {
         let path = self.path.join(file.name);
         let beside = |suffix: &str| self.path.join(format!("{}.{suffix}", file.name));
         let mut suffix = format!("version-{}", later.found);
@@ -382,10 +383,10 @@ impl Shared {
     }
 
     /// Writes all pending files. If there are none, tests whether the directory is writable.
-    fn flush(&self, pending: &mut Pending) {
+    fn flush(&self, pending: &mut PendingWrites) {
         let mut failure = None;
         if pending.contents.is_empty() {
-            failure = probe(&self.path, b"").err();
+            failure = test_write(&self.path, b"").err();
         }
         pending.contents.retain(|file, content| {
             let backup = pending.backups.get(file).map(String::as_str);
@@ -396,10 +397,10 @@ impl Shared {
             failure = Some(error);
             true
         });
-        self.report(pending, failure);
+        self.report_write_failure(pending, failure);
     }
 
-    fn report(&self, pending: &mut Pending, failure: Option<io::Error>) {
+    fn report_write_failure(&self, pending: &mut PendingWrites, failure: Option<io::Error>) {
         let problem = failure.map(|error| {
             self.failed.notify_one();
             let losses = pending.contents.keys();
@@ -412,8 +413,8 @@ impl Shared {
 }
 
 /// Writes a file with this content, and removes it.
-fn probe(directory: &Path, content: &[u8]) -> io::Result<()> {
-    let probe = directory.join(PROBE_FILE);
+fn test_write(directory: &Path, content: &[u8]) -> io::Result<()> {
+    let probe = directory.join(WRITE_TEST_FILE_NAME);
     let written = fs::write(&probe, content);
     let removed = fs::remove_file(&probe);
     written.and(removed)
@@ -584,7 +585,10 @@ mod tests {
                 };
                 let cause = "format 2, expected at most 1; it is lost";
                 assert!(problem.cause.ends_with(cause), "{problem}");
-                assert!(problem.advice().contains(&format!("/{kept} ")), "{problem}");
+                assert!(
+                    problem.remedy_with_command().contains(&format!("/{kept} ")),
+                    "{problem}"
+                );
             }
             for (kept, content) in downgrades {
                 assert_eq!(fs::read_to_string(path.path().join(kept)).unwrap(), content);
@@ -600,7 +604,7 @@ mod tests {
             file(RetentionPolicy::MustBeFresh),
         );
         assert!(directory.save(current, "old".into()));
-        directory.back_up(current, "version-2");
+        directory.back_up_on_next_write(current, "version-2");
         fs::create_dir(path.path().join("file.new")).unwrap();
         assert!(!directory.save(current, "new".into()));
         assert_eq!(directory.load(current, text).unwrap(), "old");

@@ -50,7 +50,7 @@ fn read_with(
 /// As [`read`].
 pub async fn read_async(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
     let path = path.to_owned();
-    crate::task::blocking(move || read(&path, bytes_max)).await
+    crate::task::run_blocking_work(move || read(&path, bytes_max)).await
 }
 
 /// Why a file cannot be decoded as text.

@@ -7,7 +7,7 @@ use std::{
 
 /// Maximum number of keys; beyond it the oldest is evicted, so a flood of distinct keys costs
 /// bounded memory and at worst some repeated lines.
-const KEYS_MAX: usize = 1024;
+const TRACKED_KEYS_MAX: usize = 1024;
 
 /// Allows each key once per period.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ impl LogLimiter {
         {
             return false;
         }
-        if self.last.len() >= KEYS_MAX {
+        if self.last.len() >= TRACKED_KEYS_MAX {
             let oldest = self
                 .last
                 .iter()
@@ -62,6 +62,6 @@ mod tests {
         for key in 0..5000 {
             throttle.allows(&key.to_string(), start);
         }
-        assert!(throttle.last.len() <= KEYS_MAX);
+        assert!(throttle.last.len() <= TRACKED_KEYS_MAX);
     }
 }

@@ -9,11 +9,11 @@ use std::{fs, io, path::PathBuf};
 /// If this process's mounts cannot be read, as on systems other than Linux.
 pub fn mount_points() -> io::Result<Vec<PathBuf>> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    Ok(mounts.lines().filter_map(mount_point).collect())
+    Ok(mounts.lines().filter_map(parse_cgroup2_mount).collect())
 }
 
 /// Parses a line of `mountinfo`, see proc_pid_mountinfo(5). Returns `None` for another file system.
-fn mount_point(line: &str) -> Option<PathBuf> {
+fn parse_cgroup2_mount(line: &str) -> Option<PathBuf> {
     // The number of fields before the separator varies.
     let (mount, file_system) = line.split_once(" - ")?;
     let path = mount.split(' ').nth(4)?;
@@ -30,7 +30,7 @@ mod tests {
                       26 25 0:23 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
                       27 25 0:24 / /sys/fs/cgroup/unified rw,nosuid shared:5 - cgroup2 cgroup2 rw\n\
                       28 24 0:24 /../.. /host/cgroup ro - cgroup2 none rw\n";
-        let paths: Vec<PathBuf> = mounts.lines().filter_map(mount_point).collect();
+        let paths: Vec<PathBuf> = mounts.lines().filter_map(parse_cgroup2_mount).collect();
         let expected = ["/sys/fs/cgroup/unified", "/host/cgroup"].map(PathBuf::from);
         assert_eq!(paths, expected);
     }

@@ -8,10 +8,10 @@ use rustix::{
 };
 
 /// Limit of open files below which the agent warns at its start.
-pub const RECOMMENDED_MIN: usize = 4096;
+pub const RECOMMENDED_OPEN_FILES_MIN: usize = 4096;
 
 /// Maximum number of open files of this process.
-pub fn limit() -> usize {
+pub fn open_files_limit() -> usize {
     let limit = getrlimit(Resource::Nofile).current;
     usize::try_from(limit.unwrap_or(u64::MAX)).unwrap_or(usize::MAX)
 }

@@ -17,10 +17,10 @@ use tracing::warn;
 pub fn raise_descriptor_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     /// The highest soft limit that every version of macOS accepts.
-    const OPEN_MAX: u64 = 10_240;
+    const MACOS_OPEN_MAX: u64 = 10_240;
     let limit = getrlimit(Resource::Nofile);
     // Unlike Linux, macOS reports no hard limit by default, although its kernel enforces one.
-    let fallback = limit.current.unwrap_or(0).max(OPEN_MAX);
+    let fallback = limit.current.unwrap_or(0).max(MACOS_OPEN_MAX);
     let raised = Rlimit {
         current: Some(limit.maximum.unwrap_or(fallback)),
         maximum: limit.maximum,
@@ -32,7 +32,10 @@ pub fn raise_descriptor_limit() {
 
 /// Returns a warning if the file descriptor limit is so low that clients may have to wait.
 pub fn low_descriptor_limit_warning() -> Option<Problem> {
-    let (limit, recommended) = (descriptors::limit(), descriptors::RECOMMENDED_MIN);
+    let (limit, recommended) = (
+        descriptors::open_files_limit(),
+        descriptors::RECOMMENDED_OPEN_FILES_MIN,
+    );
     (limit < recommended).then(|| {
         Problem::warning("limits", format!("only {limit} files may be open"))
             .because("under load, clients have to wait")
@@ -44,17 +47,17 @@ pub fn low_descriptor_limit_warning() -> Option<Problem> {
 
 /// Whether the parent-death signal is set. The kernel stores that setting per thread, so other
 /// threads cannot query it.
-static WITH_PARENT: AtomicBool = AtomicBool::new(false);
+static EXITS_WITH_PARENT: AtomicBool = AtomicBool::new(false);
 
 /// Returns whether [`exit_with_parent`] was called. Child processes then get the same setting.
 #[cfg(target_os = "linux")]
 pub fn exits_with_parent() -> bool {
-    WITH_PARENT.load(Ordering::Relaxed)
+    EXITS_WITH_PARENT.load(Ordering::Relaxed)
 }
 
 /// Asks the kernel to send SIGTERM to this process when its parent exits.
 pub fn exit_with_parent() {
-    WITH_PARENT.store(true, Ordering::Relaxed);
+    EXITS_WITH_PARENT.store(true, Ordering::Relaxed);
     #[cfg(target_os = "linux")]
     {
         let signal = Some(rustix::process::Signal::TERM);

@@ -5,11 +5,11 @@ use std::{sync::atomic::AtomicU64, time::Duration};
 /// Log lines that this process has dropped.
 pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
 /// Number of panics in this process. Most terminate only one task.
-pub static PANICS: AtomicU64 = AtomicU64::new(0);
+pub static PANIC_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// Memory in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Memory {
+pub struct MemoryUsage {
     /// Resident memory.
     pub resident: u64,
     /// Resident memory that is not backed by files.
@@ -23,12 +23,12 @@ pub fn cpu_time() -> Duration {
 }
 
 /// Current memory usage.
-pub fn memory() -> Option<Memory> {
+pub fn memory_usage() -> Option<MemoryUsage> {
     let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
     let mut pages = statm.split(' ').skip(1).map(str::parse::<u64>);
     let (resident, shared) = (pages.next()?.ok()?, pages.next()?.ok()?);
     let page = u64::try_from(rustix::param::page_size()).ok()?;
-    Some(Memory {
+    Some(MemoryUsage {
         resident: resident * page,
         anonymous: resident.saturating_sub(shared) * page,
     })
@@ -57,11 +57,11 @@ mod tests {
 
     #[test]
     fn allocations_and_open_files_are_reported() {
-        let before = memory().unwrap();
+        let before = memory_usage().unwrap();
         let file = std::fs::File::open("/proc/self/statm").unwrap();
         let taken = vec![1_u8; 64 << 20];
         let bytes = std::hint::black_box(&taken).len() as u64;
-        let after = memory().unwrap();
+        let after = memory_usage().unwrap();
         assert!(
             after.anonymous >= before.anonymous + bytes / 2,
             "{before:?} {after:?}"

@@ -78,12 +78,12 @@ pub async fn run(
 }
 
 /// Like [`run`], but the child does not inherit this process's protection from the OOM killer.
-pub async fn run_unprotected(
+pub async fn run_without_oom_protection(
     words: &[String],
     limit: Duration,
     orphans: &ProcessReaper,
 ) -> Result<String, CommandError> {
-    run_with(words, limit, orphans, oom_score::unprotect).await
+    run_with(words, limit, orphans, oom_score::remove_oom_protection).await
 }
 
 async fn run_with(
@@ -93,7 +93,7 @@ async fn run_with(
     after_start: fn(u32),
 ) -> Result<String, CommandError> {
     let program = words.first().cloned().unwrap_or_default();
-    let (mut group, mut output) = match start(words, orphans) {
+    let (mut group, mut output) = match spawn_with_output(words, orphans) {
         Ok(started) => started,
         Err(cause) => return Err(CommandError::Start { program, cause }),
     };
@@ -168,7 +168,10 @@ impl Drop for ProcessGroup {
     }
 }
 
-fn start(words: &[String], orphans: &ProcessReaper) -> io::Result<(ProcessGroup, CommandOutput)> {
+fn spawn_with_output(
+    words: &[String],
+    orphans: &ProcessReaper,
+) -> io::Result<(ProcessGroup, CommandOutput)> {
     let Some((program, arguments)) = words.split_first() else {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,

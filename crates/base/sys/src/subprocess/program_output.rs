@@ -70,12 +70,16 @@ pub fn run_blocking(command: &mut std::process::Command, input: &str) -> io::Res
 /// Summarises the stderr of a failed `docker` or Compose call in one line; `None` on success.
 pub fn failure_message(program: &str, output: &Output) -> Option<String> {
     // Prefixes of Compose's progress lines, which are not errors.
-    const PROGRESS: [&str; 4] = [" Container ", " Network ", " Volume ", " DRY-RUN"];
+    const COMPOSE_PROGRESS_PREFIXES: [&str; 4] =
+        [" Container ", " Network ", " Volume ", " DRY-RUN"];
     if output.status.success() {
         return None;
     }
     let is_error = |line: &&str| {
-        !line.contains("level=warning") && !PROGRESS.iter().any(|start| line.starts_with(start))
+        !line.contains("level=warning")
+            && !COMPOSE_PROGRESS_PREFIXES
+                .iter()
+                .any(|start| line.starts_with(start))
     };
     let messages = String::from_utf8_lossy(&output.stderr);
     let errors: Vec<_> = messages.lines().filter(is_error).collect();

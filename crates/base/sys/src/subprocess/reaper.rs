@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of watched process groups; beyond it the oldest is evicted. Only reached if a
 /// command leaves a process behind on every run.
-const GROUPS_MAX: usize = 1024;
+const WATCHED_GROUPS_MAX: usize = 1024;
 
 /// Reaps orphans in the process groups of finished commands. Cheap to clone; clones share state.
 #[derive(Debug, Clone, Default)]
@@ -32,7 +32,7 @@ impl ProcessReaper {
         if groups.contains(&group) {
             return;
         }
-        if groups.len() == GROUPS_MAX {
+        if groups.len() == WATCHED_GROUPS_MAX {
             groups.remove(0);
             tracing::debug!("health check commands leave too many processes behind");
         }

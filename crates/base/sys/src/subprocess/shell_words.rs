@@ -28,12 +28,15 @@ pub enum SplitError {
 
 /// Splits `line`; without any word the list is empty, and `''` is an empty word.
 pub fn split(line: &str) -> Result<Vec<String>, SplitError> {
-    Ok(words(line)?.into_iter().map(|word| word.text).collect())
+    Ok(parse_words(line)?
+        .into_iter()
+        .map(|word| word.text)
+        .collect())
 }
 
 /// The first word of `line` that has a meaning only to a shell, such as `||`, `2>&1` or `$HOME`.
 pub fn find_shell_syntax(line: &str) -> Option<String> {
-    let words = words(line).ok()?;
+    let words = parse_words(line).ok()?;
     let syntax = words.into_iter().find(|word| word.is_shell_syntax());
     syntax.map(|word| word.text)
 }
@@ -83,7 +86,7 @@ impl ShellWord {
     }
 }
 
-fn words(line: &str) -> Result<Vec<ShellWord>, SplitError> {
+fn parse_words(line: &str) -> Result<Vec<ShellWord>, SplitError> {
     let mut words = Vec::new();
     let mut word: Option<ShellWord> = None;
     let mut chars = line.chars().enumerate();

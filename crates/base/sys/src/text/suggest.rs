@@ -1,19 +1,19 @@
 //! "Did you mean": suggestions for misspelled words, by edit distance. Pure.
 //!
 //! [`Vocabulary`] and [`is_typo`] are strict, since an unknown label or variable may be meant for
-//! another program. [`similar`] is lenient, for a name that is certainly wrong. [`nearest`] always
-//! returns the best match, however distant.
+//! another program. [`similar_names`] is lenient, for a name that is certainly wrong.
+//! [`nearest_name`] always returns the best match, however distant.
 
 use strsim::osa_distance as distance;
 
 /// Maximum length of a word to match, in characters; skips pathological values.
-pub const CHARS_MAX: usize = 40;
+pub const WORD_CHARS_MAX: usize = 40;
 /// Maximum edit distance: letters missing, superfluous, wrong or swapped.
-const EDITS_MAX: usize = 2;
+const EDIT_DISTANCE_MAX: usize = 2;
 /// Maximum number of suggestions for an unknown name.
-const SIMILAR_MAX: usize = 3;
+const SUGGESTIONS_MAX: usize = 3;
 /// Minimum length of a word for which a name that contains it counts as similar.
-const CONTAINED_CHARS_MIN: usize = 3;
+const SUBSTRING_MATCH_CHARS_MIN: usize = 3;
 
 /// Correct words, prepared for comparison with many misspelled ones.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub struct Vocabulary<'a>(Vec<(String, &'a str)>);
 impl<'a> Vocabulary<'a> {
     /// The correct word closest to `word`; `None` if none is near.
     pub fn closest(&self, word: &str) -> Option<&'a str> {
-        if word.chars().count() > CHARS_MAX {
+        if word.chars().count() > WORD_CHARS_MAX {
             return None;
         }
         let word = normalize(word);
@@ -45,15 +45,15 @@ impl<'a> FromIterator<&'a str> for Vocabulary<'a> {
 }
 
 /// Returns the name most similar to `word`, however much it differs. The first one wins a tie.
-pub fn nearest<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
-    let word = normalize(&String::from_iter(word.chars().take(CHARS_MAX)));
+pub fn nearest_name<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
+    let word = normalize(&String::from_iter(word.chars().take(WORD_CHARS_MAX)));
     let names = names.iter().map(String::as_str);
     names.min_by_key(|name| distance(&word, &normalize(name)))
 }
 
 /// Returns known names similar to an unknown one: up to a third of the letters may differ. Case,
 /// the order of the parts and a missing project do not matter.
-pub fn similar<'a>(word: &str, names: &[&'a str]) -> Vec<&'a str> {
+pub fn similar_names<'a>(word: &str, names: &[&'a str]) -> Vec<&'a str> {
     let wanted = word.to_lowercase();
     let mut close: Vec<(usize, &str)> = names
         .iter()
@@ -70,7 +70,7 @@ pub fn similar<'a>(word: &str, names: &[&'a str]) -> Vec<&'a str> {
                 true => excess,
                 false => strsim::damerau_levenshtein(&wanted, &candidate),
             };
-            let contains = lengths[0] >= CONTAINED_CHARS_MIN
+            let contains = lengths[0] >= SUBSTRING_MATCH_CHARS_MIN
                 && (candidate.contains(&wanted) || wanted.contains(&candidate));
             (distance * 3 <= length
                 || contains
@@ -80,7 +80,7 @@ pub fn similar<'a>(word: &str, names: &[&'a str]) -> Vec<&'a str> {
         .collect();
     close.sort_unstable();
     close.dedup();
-    close.truncate(SIMILAR_MAX);
+    close.truncate(SUGGESTIONS_MAX);
     close.into_iter().map(|(_, name)| name).collect()
 }
 
@@ -101,7 +101,7 @@ pub fn normalize(word: &str) -> String {
 /// Whether `written` is a misspelling of `right`: at most one edit per five letters of `right`, and
 /// at most two.
 pub fn is_typo(written: &str, right: &str) -> bool {
-    let allowed = EDITS_MAX.min(right.chars().count() / 5);
+    let allowed = EDIT_DISTANCE_MAX.min(right.chars().count() / 5);
     // The cheap test comes first: an agent compares its whole environment with all variables when
     // it starts.
     distance_lower_bound(written, right) <= allowed && distance(written, right) <= allowed
@@ -152,7 +152,7 @@ mod tests {
             ("nothing", &[]),
             ("x", &[]),
         ] {
-            let suggested = similar(word, &services);
+            let suggested = similar_names(word, &services);
             let has_all = names.iter().all(|name| suggested.contains(name));
             assert!(
                 has_all && suggested.is_empty() == names.is_empty(),

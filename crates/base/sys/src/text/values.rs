@@ -86,7 +86,7 @@ pub fn parse_list(text: &str) -> Vec<String> {
 
 /// Formats a duration as Go does: `20s`, `1m30s`, `200ms`.
 pub fn format_duration(duration: Duration) -> String {
-    gotemplate::Duration::saturating(duration.as_nanos().cast_signed()).to_string()
+    gotemplate::Duration::from_nanos_saturating(duration.as_nanos().cast_signed()).to_string()
 }
 
 #[cfg(test)]

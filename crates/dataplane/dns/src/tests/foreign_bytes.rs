@@ -54,7 +54,7 @@ fn check(zone: &Zone, bytes: &[u8], rotation: usize) -> Result<(), TestCaseError
         Transport::Stream,
     ] {
         let mut out = Vec::new();
-        let Some(answered) = answer(bytes, transport, zone, rotation, &mut out) else {
+        let Some(answered) = answer_query(bytes, transport, zone, rotation, &mut out) else {
             prop_assert!(bytes.len() < 12 || bytes[2] & 0x80 != 0);
             continue;
         };
@@ -67,7 +67,7 @@ fn check(zone: &Zone, bytes: &[u8], rotation: usize) -> Result<(), TestCaseError
         let longest = match (transport, &read.edns) {
             (Transport::Stream, _) => usize::from(u16::MAX),
             (_, None) => 512,
-            (_, Some(_)) => usize::from(DATAGRAM_BYTES_MAX),
+            (_, Some(_)) => usize::from(UDP_RESPONSE_BYTES_MAX),
         };
         prop_assert!(out.len() <= longest);
         if transport == Transport::RateLimited {
@@ -101,7 +101,7 @@ proptest! {
             .map(|name| instance(name, name, "10.0.0.1", &ports))
             .collect();
         let zone = zone(&services);
-        for name in names.iter().filter_map(|name| crate::names::label(name)) {
+        for name in names.iter().filter_map(|name| crate::names::to_dns_label(name)) {
             let name = format!("_{name}").into_bytes();
             let labels: [&[u8]; 4] = [&name, b"_udp", b"service", b"sidecar"];
             let question = question_of(Name::from_labels(labels).unwrap(), SRV);

@@ -29,8 +29,10 @@ use tokio::time::{Instant, sleep_until};
 use self::syn_socket::{PORTS_MAX, SynSocket};
 use proxy::{
     builtin::ListenState,
-    calls::{CallSample, Calls, ReadingContext, Source, UndetectableErrors, Unit},
-    plane::{Counters, Planes},
+    calls::{
+        CallSample, CallSource, CounterReadContext, SourceCallCounts, UndetectableErrors, Unit,
+    },
+    plane::{Counters, PlaneRunner},
 };
 use sys::lock;
 
@@ -42,17 +44,17 @@ const SCAN_DELAY_FACTOR: u32 = 50;
 /// further clients are attributed to this host.
 const CLIENT_ENTRIES_MAX: usize = 4096;
 /// SYNs from one address within this time are attributed to the same container.
-const SAME_CLIENT_WITHIN: Duration = Duration::from_millis(100);
+const SAME_CLIENT_WINDOW: Duration = Duration::from_millis(100);
 
 /// Counter of refused connections.
 #[derive(Debug, Default)]
-struct ClosedPorts(Mutex<Counts>);
+struct RefusedConnectionCounter(Mutex<RefusedConnectionCounts>);
 
 #[derive(Debug, Default)]
-struct Counts {
+struct RefusedConnectionCounts {
     ports: BTreeMap<PortKey, ClosedPort>,
     /// Refused connections since the last reading, by service and client, the oldest first.
-    refusals: BTreeMap<(String, Option<IpAddr>), Vec<Calls>>,
+    refusals: BTreeMap<(String, Option<IpAddr>), Vec<SourceCallCounts>>,
     entries: usize,
 }
 
@@ -68,11 +70,11 @@ struct ClosedPort {
 
 /// Counts the connections that this host refuses at the service address `bind`. Runs until the
 /// channel of route updates closes.
-pub async fn run(mut planes: Planes, bind: IpAddr) {
-    let closed = Arc::new(ClosedPorts::default());
+pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
+    let closed = Arc::new(RefusedConnectionCounter::default());
     planes
         .reports
-        .register("closed-ports", Some(closed.clone()));
+        .set_counters("closed-ports", Some(closed.clone()));
     let (mut requests, mut selected) = (None::<SynSocket>, Vec::new());
     let mut pause_end = Instant::now();
     planes.views_rx.mark_changed();
@@ -87,14 +89,19 @@ pub async fn run(mut planes: Planes, bind: IpAddr) {
                 Ok(()) => None,
                 Err(_) => return,
             },
-            Some(request) = OptionFuture::from(requests.as_ref().map(SynSocket::next)) => Some(request),
+            Some(request) = OptionFuture::from(requests.as_ref().map(SynSocket::next_syn)) => Some(request),
         };
         match request {
             Some(Ok((client, port))) => {
                 if !is_served(&planes, port) {
                     let client = Some(client).filter(|ip| *ip != bind && !ip.is_loopback());
-                    let served_routes = planes.reports.served().routes;
-                    lock(&closed.0).count(port, client, served_routes, SystemTime::now());
+                    let served_routes = planes.reports.served_routes().routes;
+                    lock(&closed.0).count_refused_connection(
+                        port,
+                        client,
+                        served_routes,
+                        SystemTime::now(),
+                    );
                 }
                 continue;
             }
@@ -109,7 +116,7 @@ pub async fn run(mut planes: Planes, bind: IpAddr) {
         requests = match requests {
             _ if numbers.is_empty() => None,
             Some(requests) if numbers == selected => Some(requests),
-            Some(requests) => requests.select(bind, &numbers).ok().map(|()| requests),
+            Some(requests) => requests.watch_ports(bind, &numbers).ok().map(|()| requests),
             None => SynSocket::open(bind, &numbers).ok(),
         };
         selected = numbers;
@@ -123,9 +130,9 @@ pub async fn run(mut planes: Planes, bind: IpAddr) {
 
 /// Returns whether a data plane serves the port by now, or still responds there with 503. In that
 /// case the data plane counts the call itself.
-fn is_served(planes: &Planes, port: u16) -> bool {
+fn is_served(planes: &PlaneRunner, port: u16) -> bool {
     let has_route = planes.views_rx.borrow().routes.by_port.contains_key(&port);
-    let builtin = planes.reports.builtin().unwrap_or_default();
+    let builtin = planes.reports.builtin_status().unwrap_or_default();
     let status = builtin.ports.get(&port);
     has_route || status.is_some_and(|status| status.listen == ListenState::Listening)
 }
@@ -157,7 +164,10 @@ fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
         // Skip ports that a NAT rule redirects, as it rewrites the SYN before the raw socket sees
         // it. Also skip ports that sidecar does not serve because a container has them.
         let is_diverted = placement.is_some_and(|placement| {
-            matches!(placement.preferred(), Some(Intake::Redirected) | None)
+            matches!(
+                placement.preferred_interception(),
+                Some(Intake::Redirected) | None
+            )
         });
         let is_observed =
             is_dedicated && key.0 == Protocol::Tcp && !is_diverted && observed < PORTS_MAX;
@@ -180,7 +190,7 @@ fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
     ports
 }
 
-impl Counts {
+impl RefusedConnectionCounts {
     fn replace_ports(&mut self, mut ports: BTreeMap<PortKey, ClosedPort>) {
         for (key, port) in &mut ports {
             if let Some(earlier) = self.ports.get(key) {
@@ -192,7 +202,13 @@ impl Counts {
 
     /// Counts a refused connection. `client` is the address of a container or another machine;
     /// `None` means this host.
-    fn count(&mut self, port: u16, client: Option<IpAddr>, served_routes: u64, now: SystemTime) {
+    fn count_refused_connection(
+        &mut self,
+        port: u16,
+        client: Option<IpAddr>,
+        served_routes: u64,
+        now: SystemTime,
+    ) {
         let port = self.ports.get(&(Protocol::Tcp, port));
         let Some(port) = port.filter(|port| port.since_routes <= served_routes) else {
             return;
@@ -203,30 +219,33 @@ impl Counts {
             .entry((port.service.clone(), client))
             .or_default();
         let is_same_client = entries.last().is_some_and(|last| match last.source {
-            Source::Address { connected, .. } => now < connected + SAME_CLIENT_WITHIN,
+            CallSource::Address { connected, .. } => now < connected + SAME_CLIENT_WINDOW,
             _ => true,
         });
         if !is_same_client {
             self.entries += 1;
-            entries.push(Calls {
+            entries.push(SourceCallCounts {
                 service: port.service.clone(),
                 unit: port.unit,
-                ..Calls::default()
+                ..SourceCallCounts::default()
             });
         }
         if let Some(calls) = entries.last_mut() {
-            calls.source = client.map_or(Source::Host, |ip| Source::Address { ip, connected: now });
+            calls.source = client.map_or(CallSource::Host, |ip| CallSource::Address {
+                ip,
+                connected: now,
+            });
             calls.total += 1;
             calls.errors += 1;
         }
     }
 }
 
-impl Counters for ClosedPorts {
+impl Counters for RefusedConnectionCounter {
     /// Returns an entry for each service with a closed port, even if it had no calls.
     fn take_calls<'a>(
         &'a self,
-        _: ReadingContext<'a>,
+        _: CounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallSample, String>> {
         let counts = &mut *lock(&self.0);
         let mut readout = CallSample::default();
@@ -237,20 +256,22 @@ impl Counters for ClosedPorts {
         let ports = counts.ports.values();
         let services =
             BTreeSet::from_iter(ports.map(|port| (&port.service, port.unit, port.is_observed)));
-        readout.calls.extend(
-            services
-                .into_iter()
-                .map(|(service, unit, is_observed)| Calls {
-                    service: service.clone(),
-                    unit,
-                    unseen: if is_observed {
-                        UndetectableErrors::NONE
-                    } else {
-                        UndetectableErrors::REFUSALS
-                    },
-                    ..Calls::default()
-                }),
-        );
+        readout
+            .calls
+            .extend(
+                services
+                    .into_iter()
+                    .map(|(service, unit, is_observed)| SourceCallCounts {
+                        service: service.clone(),
+                        unit,
+                        unseen: if is_observed {
+                            UndetectableErrors::NONE
+                        } else {
+                            UndetectableErrors::REFUSED_CONNECTIONS
+                        },
+                        ..SourceCallCounts::default()
+                    }),
+            );
         Box::pin(async { Ok(readout) })
     }
 }
@@ -261,7 +282,7 @@ mod tests {
 
     #[test]
     fn request_counts_once_all_data_planes_have_closed_the_port() {
-        let mut counts = Counts::default();
+        let mut counts = RefusedConnectionCounts::default();
         for since_routes in [7, 9] {
             let port = ClosedPort {
                 service: "db".to_owned(),
@@ -272,10 +293,10 @@ mod tests {
             counts.replace_ports([((Protocol::Tcp, 5432), port)].into());
         }
         for (port, served_routes) in [(5432, 6), (5432, 7), (5432, 8), (80, 9)] {
-            counts.count(port, None, served_routes, SystemTime::UNIX_EPOCH);
+            counts.count_refused_connection(port, None, served_routes, SystemTime::UNIX_EPOCH);
         }
         let calls = counts.refusals.values().flatten();
         let figures = calls.map(|calls| (&*calls.service, calls.source, calls.total, calls.errors));
-        assert_eq!(Vec::from_iter(figures), [("db", Source::Host, 2, 2)]);
+        assert_eq!(Vec::from_iter(figures), [("db", CallSource::Host, 2, 2)]);
     }
 }

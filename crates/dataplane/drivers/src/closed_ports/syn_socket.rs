@@ -15,8 +15,8 @@ pub(super) const PORTS_MAX: usize = 256;
 /// header.
 const HEADER_BYTES: usize = 80;
 /// Offsets in a TCP header, and two of its flags (RFC 9293, 3.1).
-const DESTINATION_PORT: usize = 2;
-const FLAGS: usize = 13;
+const DESTINATION_PORT_OFFSET: usize = 2;
+const TCP_FLAGS_OFFSET: usize = 13;
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 
@@ -35,7 +35,7 @@ impl SynSocket {
 
         let address = SocketAddr::new(bind, 0);
         let socket = Socket::new(Domain::for_address(address), Type::RAW, Some(Protocol::TCP))?;
-        socket.attach_filter(&filter(bind, ports))?;
+        socket.attach_filter(&build_syn_filter(bind, ports))?;
         socket.bind(&address.into())?;
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket.into())?;
@@ -44,8 +44,8 @@ impl SynSocket {
 
     /// Replaces the set of watched ports. SYNs that are already queued are kept.
     #[cfg(target_os = "linux")]
-    pub(super) fn select(&self, bind: IpAddr, ports: &[u16]) -> io::Result<()> {
-        socket2::SockRef::from(&self.socket).attach_filter(&filter(bind, ports))
+    pub(super) fn watch_ports(&self, bind: IpAddr, ports: &[u16]) -> io::Result<()> {
+        socket2::SockRef::from(&self.socket).attach_filter(&build_syn_filter(bind, ports))
     }
 
     #[cfg(not(target_os = "linux"))]
@@ -59,7 +59,7 @@ impl SynSocket {
     }
 
     /// Returns the client and the port of the next request. Cancel safe.
-    pub(super) async fn next(&self) -> io::Result<(IpAddr, u16)> {
+    pub(super) async fn next_syn(&self) -> io::Result<(IpAddr, u16)> {
         let mut packet = [0; HEADER_BYTES];
         loop {
             let (length, client): (_, SocketAddr) = self.socket.recv_from(&mut packet).await?;
@@ -78,41 +78,41 @@ fn requested_port(packet: &[u8], client: IpAddr) -> Option<u16> {
         IpAddr::V4(_) => packet.get(usize::from(packet.first()? & 0x0f) * 4..)?,
         IpAddr::V6(_) => packet,
     };
-    let port = segment.get(DESTINATION_PORT..)?.first_chunk()?;
-    (segment.get(FLAGS)? & (SYN | ACK) == SYN).then(|| u16::from_be_bytes(*port))
+    let port = segment.get(DESTINATION_PORT_OFFSET..)?.first_chunk()?;
+    (segment.get(TCP_FLAGS_OFFSET)? & (SYN | ACK) == SYN).then(|| u16::from_be_bytes(*port))
 }
 
 /// Returns a classic BPF filter that passes only SYNs to the watched ports. It drops most other
 /// packets within five instructions.
 #[cfg(target_os = "linux")]
-fn filter(bind: IpAddr, ports: &[u16]) -> Vec<socket2::SockFilter> {
+fn build_syn_filter(bind: IpAddr, ports: &[u16]) -> Vec<socket2::SockFilter> {
     use socket2::SockFilter;
 
     // Operation codes from linux/bpf_common.h. Loads are relative to the register X.
-    const X_FROM_CONSTANT: u16 = 0x01;
-    const X_FROM_IPV4_HEADER_LENGTH: u16 = 0xb1;
-    const LOAD_BYTE: u16 = 0x50;
-    const LOAD_HALF_WORD: u16 = 0x48;
-    const AND: u16 = 0x54;
-    const JUMP_IF_EQUAL: u16 = 0x15;
-    const RETURN: u16 = 0x06;
+    const OP_LOAD_X_CONSTANT: u16 = 0x01;
+    const OP_LOAD_X_IPV4_HEADER_LENGTH: u16 = 0xb1;
+    const OP_LOAD_BYTE: u16 = 0x50;
+    const OP_LOAD_HALF_WORD: u16 = 0x48;
+    const OP_AND: u16 = 0x54;
+    const OP_JUMP_IF_EQUAL: u16 = 0x15;
+    const OP_RETURN: u16 = 0x06;
 
     let find_segment = match bind {
-        IpAddr::V4(_) => X_FROM_IPV4_HEADER_LENGTH,
-        IpAddr::V6(_) => X_FROM_CONSTANT,
+        IpAddr::V4(_) => OP_LOAD_X_IPV4_HEADER_LENGTH,
+        IpAddr::V6(_) => OP_LOAD_X_CONSTANT,
     };
     let mut program = vec![
         SockFilter::new(find_segment, 0, 0, 0),
-        SockFilter::new(LOAD_BYTE, 0, 0, FLAGS as u32),
-        SockFilter::new(AND, 0, 0, (SYN | ACK).into()),
-        SockFilter::new(JUMP_IF_EQUAL, 1, 0, SYN.into()),
-        SockFilter::new(RETURN, 0, 0, 0),
-        SockFilter::new(LOAD_HALF_WORD, 0, 0, DESTINATION_PORT as u32),
+        SockFilter::new(OP_LOAD_BYTE, 0, 0, TCP_FLAGS_OFFSET as u32),
+        SockFilter::new(OP_AND, 0, 0, (SYN | ACK).into()),
+        SockFilter::new(OP_JUMP_IF_EQUAL, 1, 0, SYN.into()),
+        SockFilter::new(OP_RETURN, 0, 0, 0),
+        SockFilter::new(OP_LOAD_HALF_WORD, 0, 0, DESTINATION_PORT_OFFSET as u32),
     ];
     for port in ports {
-        program.push(SockFilter::new(JUMP_IF_EQUAL, 0, 1, (*port).into()));
-        program.push(SockFilter::new(RETURN, 0, 0, HEADER_BYTES as u32));
+        program.push(SockFilter::new(OP_JUMP_IF_EQUAL, 0, 1, (*port).into()));
+        program.push(SockFilter::new(OP_RETURN, 0, 0, HEADER_BYTES as u32));
     }
-    program.push(SockFilter::new(RETURN, 0, 0, 0));
+    program.push(SockFilter::new(OP_RETURN, 0, 0, 0));
     program
 }

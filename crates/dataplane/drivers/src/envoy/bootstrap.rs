@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 
 /// Name of the Envoy cluster, in the bootstrap file, that points to the agent's xDS server.
-const CLUSTER: &str = "sidecar";
+const XDS_CLUSTER_NAME: &str = "sidecar";
 
 /// Parameters of the Envoy bootstrap file.
 #[derive(Debug, Clone)]
@@ -41,7 +41,7 @@ impl Bootstrap {
                     "transport_api_version": "V3",
                     "set_node_on_first_message_only": true,
                     "grpc_services": [{ "envoy_grpc": {
-                        "cluster_name": CLUSTER,
+                        "cluster_name": XDS_CLUSTER_NAME,
                         "retry_policy": { "retry_back_off": {
                             "base_interval": "0.1s", "max_interval": "0.5s",
                         } },
@@ -51,7 +51,7 @@ impl Bootstrap {
                 "lds_config": ads,
             },
             "static_resources": { "clusters": [{
-                "name": CLUSTER,
+                "name": XDS_CLUSTER_NAME,
                 "type": "STATIC",
                 "connect_timeout": "1s",
                 "typed_extension_protocol_options": {
@@ -63,7 +63,7 @@ impl Bootstrap {
                     },
                 },
                 "load_assignment": {
-                    "cluster_name": CLUSTER,
+                    "cluster_name": XDS_CLUSTER_NAME,
                     "endpoints": [{ "lb_endpoints": [{ "endpoint": { "address": address(agent) } }] }],
                 },
             }] },

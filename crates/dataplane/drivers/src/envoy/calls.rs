@@ -19,10 +19,10 @@ use super::{
     names::{is_grpc, route_of_cluster},
     outcomes::Outcomes,
 };
-use proxy::calls::{CallSample, Calls, CounterDeltas, UndetectableErrors, Unit};
+use proxy::calls::{CallSample, CounterDeltas, SourceCallCounts, UndetectableErrors, Unit};
 
 /// Selects the statistics of the agent's clusters that [`Stats::take_calls`] reads.
-const FILTER: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
+const STAT_NAME_REGEX: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
 
 /// Counter values at the last reading, keyed by name and, for histogram buckets, by latency.
 pub(super) type LastStats = CounterDeltas<(String, Option<Duration>)>;
@@ -73,7 +73,7 @@ pub(super) fn stats_path(with_buckets: bool) -> String {
     };
     format!(
         "/stats?format=json&usedonly&filter={}{buckets}",
-        percent_encoded(FILTER)
+        percent_encoded(STAT_NAME_REGEX)
     )
 }
 
@@ -103,15 +103,15 @@ impl Stats {
         }
         limit_protocol_errors(&mut counters);
         include_cancelled_grpc(&mut counters);
-        let mut clusters = BTreeMap::<u16, [Calls; 2]>::new();
-        for ((name, time), count) in last.advance(counters).into_iter().chain(gauges) {
-            let Some((cluster, stat)) = split_name(&name) else {
+        let mut clusters = BTreeMap::<u16, [SourceCallCounts; 2]>::new();
+        for ((name, time), count) in last.update_and_diff(counters).into_iter().chain(gauges) {
+            let Some((cluster, stat)) = split_stat_name(&name) else {
                 continue;
             };
             let Some((port, route)) = route_of_cluster(cluster, routes) else {
                 continue;
             };
-            let (total, errors, open) = match (unit_of(route), stat) {
+            let (total, errors, open) = match (call_unit_of(route), stat) {
                 (Unit::Requests, "rq_completed") | (Unit::Connections, "cx_total") => (count, 0, 0),
                 (Unit::Requests, "rq_5xx" | "cx_protocol_error")
                 | (Unit::Connections, "cx_connect_fail") => (0, count, 0),
@@ -144,21 +144,21 @@ impl Stats {
             let Some(route) = routes.by_port.get(&port) else {
                 continue;
             };
-            let unit = unit_of(route);
+            let unit = call_unit_of(route);
             let both = [
                 (plain, UndetectableErrors::NONE),
                 (grpc, UndetectableErrors::ENVOY_GRPC_ABORTS),
             ];
             let used = both
                 .into_iter()
-                .filter(|(counts, _)| *counts != Calls::default());
-            calls.extend(used.map(|(counts, unseen)| Calls {
+                .filter(|(counts, _)| *counts != SourceCallCounts::default());
+            calls.extend(used.map(|(counts, unseen)| SourceCallCounts {
                 service: route.service.clone(),
                 unit,
                 unseen: match unit {
-                    Unit::Connections => UndetectableErrors::ENVOY_CONTENT,
+                    Unit::Connections => UndetectableErrors::ENVOY_ESTABLISHED_CONNECTION_ERRORS,
                     Unit::Requests if has_outcomes => unseen,
-                    Unit::Requests => UndetectableErrors::ENVOY_ENDPOINTS,
+                    Unit::Requests => UndetectableErrors::ENVOY_WITHOUT_CLUSTER_STATS,
                 },
                 ..counts
             }));
@@ -187,7 +187,7 @@ fn include_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u6
     const STARTED_COUNTERS: [&str; 3] = ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];
     let mut begun = BTreeMap::<_, u64>::new();
     for ((name, _), count) in &*counters {
-        if let Some((cluster, stat)) = split_name(name)
+        if let Some((cluster, stat)) = split_stat_name(name)
             && is_grpc(cluster)
             && STARTED_COUNTERS.contains(&stat)
         {
@@ -201,7 +201,7 @@ fn include_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u6
     }
 }
 
-fn unit_of(route: &Route) -> Unit {
+fn call_unit_of(route: &Route) -> Unit {
     match route.mode {
         ProxyMode::Tcp => Unit::Connections,
         ProxyMode::Http | ProxyMode::Ws => Unit::Requests,
@@ -217,7 +217,7 @@ impl Bucket {
 }
 
 /// Returns the cluster and the end of a name such as `cluster.web_80_grpc.upstream_rq_5xx`.
-fn split_name(name: &str) -> Option<(&str, &str)> {
+fn split_stat_name(name: &str) -> Option<(&str, &str)> {
     name.strip_prefix("cluster.")?.rsplit_once(".upstream_")
 }
 
@@ -227,7 +227,11 @@ mod tests {
 
     use super::*;
 
-    fn read(last: &mut LastStats, counters: &[(&str, u64)], histograms: &Value) -> Vec<Calls> {
+    fn read(
+        last: &mut LastStats,
+        counters: &[(&str, u64)],
+        histograms: &Value,
+    ) -> Vec<SourceCallCounts> {
         let web = (80, "acme/web:1.2", ProxyMode::Http);
         let routes = proxy::test_data::routes(&[web, (5432, "db", ProxyMode::Tcp)]);
         let stat = |(name, value): &(&str, u64)| json!({"name": format!("cluster.{name}"), "value": value});

@@ -18,7 +18,7 @@ pub(super) struct DrainingEndpoints {
     by_key: BTreeMap<ServiceKey, BTreeSet<Endpoint>>,
 }
 
-static NONE: BTreeSet<Endpoint> = BTreeSet::new();
+static NO_ENDPOINTS: BTreeSet<Endpoint> = BTreeSet::new();
 
 impl DrainingEndpoints {
     /// Applies a newer snapshot. Returns the services and ports with a changed set of draining
@@ -54,7 +54,7 @@ impl DrainingEndpoints {
 
     /// Returns the draining endpoints of a service at a port.
     pub(super) fn get(&self, key: &ServiceKey) -> &BTreeSet<Endpoint> {
-        self.by_key.get(key).unwrap_or(&NONE)
+        self.by_key.get(key).unwrap_or(&NO_ENDPOINTS)
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &ServiceKey> {

@@ -49,9 +49,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const KEEPALIVE_SECS: (u32, u32, u32) = (10, 3, 4);
 /// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged. An instance that stops reading
 /// for this long is also treated as lost.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(25);
+const UNACKED_DATA_TIMEOUT: Duration = Duration::from_secs(25);
 /// `IPPROTO_TCP` and `TCP_USER_TIMEOUT` of Linux.
-const USER_TIMEOUT: (i64, i64) = (6, 18);
+const USER_TIMEOUT_SOCKOPT: (i64, i64) = (6, 18);
 
 pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSettings) -> Vec<u8> {
     let discovery = EdsClusterConfig {
@@ -67,14 +67,14 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
         name: name.to_owned(),
         r#type: DiscoveryType::Eds.into(),
         eds_cluster_config: Some(discovery),
-        connect_timeout: Some(duration(
+        connect_timeout: Some(to_proto_duration(
             service_settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT),
         )),
         common_lb_config: Some(CommonLbConfig {
             healthy_panic_threshold: Some(Percent { value: 0.0 }),
         }),
-        upstream_connection_options: Some(keepalive()),
-        upstream_bind_config: Some(user_timeout()),
+        upstream_connection_options: Some(keepalive_options()),
+        upstream_bind_config: Some(user_timeout_config()),
         circuit_breakers: circuit_breakers(service_settings),
         outlier_detection: outlier_detection(service_settings),
         typed_extension_protocol_options: options
@@ -91,7 +91,7 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
     .encode_to_vec()
 }
 
-fn keepalive() -> UpstreamConnectionOptions {
+fn keepalive_options() -> UpstreamConnectionOptions {
     let (idle, interval, probes) = KEEPALIVE_SECS;
     UpstreamConnectionOptions {
         tcp_keepalive: Some(TcpKeepalive {
@@ -102,12 +102,14 @@ fn keepalive() -> UpstreamConnectionOptions {
     }
 }
 
-fn user_timeout() -> BindConfig {
-    let (level, name) = USER_TIMEOUT;
+fn user_timeout_config() -> BindConfig {
+    let (level, name) = USER_TIMEOUT_SOCKOPT;
     let option = SocketOption {
         level,
         name,
-        value: Some(OptionValue::IntValue(UNACKNOWLEDGED_MAX.as_millis() as i64)),
+        value: Some(OptionValue::IntValue(
+            UNACKED_DATA_TIMEOUT.as_millis() as i64
+        )),
         ..SocketOption::default()
     };
     BindConfig {
@@ -156,8 +158,8 @@ fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetect
         enforcing_consecutive_gateway_failure: uint32_value(
             wanted.consecutive_gateway_failure.and(Some(100)),
         ),
-        interval: wanted.interval.map(duration),
-        base_ejection_time: wanted.base_ejection_time.map(duration),
+        interval: wanted.interval.map(to_proto_duration),
+        base_ejection_time: wanted.base_ejection_time.map(to_proto_duration),
         max_ejection_percent: uint32_value(wanted.max_ejection_percent),
     })
 }
@@ -172,7 +174,10 @@ pub(super) struct EndpointShare {
     pub(super) is_reserve: bool,
 }
 
-pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointShare>) -> Vec<u8> {
+pub(super) fn load_assignment(
+    name: &str,
+    endpoints: &BTreeMap<SocketAddr, EndpointShare>,
+) -> Vec<u8> {
     // Omit weights if all are equal, as Go Sidecar does.
     let weights: HashSet<u32> = endpoints.values().map(|share| share.weight).collect();
     let weight = |share: &EndpointShare| uint32_value((weights.len() > 1).then_some(share.weight));
@@ -186,7 +191,7 @@ pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointSh
             health_status: health.into(),
             load_balancing_weight: weight(share),
             endpoint: Some(Endpoint {
-                address: Some(address(*at)),
+                address: Some(to_proto_address(*at)),
             }),
         }
     };
@@ -239,7 +244,7 @@ pub(super) fn listener(
                 pack_as::<tcp_proxy::v3::TcpProxy>(TcpProxy {
                     stat_prefix: "ingress_tcp".to_owned(),
                     cluster: name.to_owned(),
-                    idle_timeout: service_settings.idle_timeout.map(duration),
+                    idle_timeout: service_settings.idle_timeout.map(to_proto_duration),
                 }),
             ),
             ProxyMode::Http | ProxyMode::Ws => {
@@ -253,7 +258,7 @@ pub(super) fn listener(
         };
     Listener {
         name: name.to_owned(),
-        address: Some(address(at)),
+        address: Some(to_proto_address(at)),
         filter_chains: vec![FilterChain {
             filters: vec![Filter {
                 name: filter.to_owned(),
@@ -279,16 +284,16 @@ fn connection_manager(
         }),
         route: Some(RouteAction {
             cluster: cluster.to_owned(),
-            timeout: Some(duration(
+            timeout: Some(to_proto_duration(
                 service_settings.request_timeout.unwrap_or_default(),
             )),
             // 0 disables the route's idle timeout. The connection manager's timeout still limits
             // the wait for request headers.
             idle_timeout: (form != ListenerEncoding::V0_3)
-                .then(|| duration(service_settings.idle_timeout.unwrap_or_default())),
+                .then(|| to_proto_duration(service_settings.idle_timeout.unwrap_or_default())),
         }),
     };
-    let grpc_route = route(&grpc_cluster_of(name), grpc_headers());
+    let grpc_route = route(&grpc_cluster_of(name), grpc_header_matchers());
     // A service may have an empty name, a virtual host may not.
     let host = if service.is_empty() { name } else { service };
     let routes = RouteConfiguration {
@@ -316,7 +321,7 @@ fn connection_manager(
             default_host_for_http_10: at.to_string(),
         }),
         upgrade_configs: upgrade.into_iter().collect(),
-        stream_idle_timeout: service_settings.idle_timeout.map(duration),
+        stream_idle_timeout: service_settings.idle_timeout.map(to_proto_duration),
     }
 }
 
@@ -327,7 +332,7 @@ fn connection_manager(
 /// matchers then contradict each other, so all requests take the plain HTTP route. The alternatives
 /// do not work: Envoy before 1.24 would reject a listener with a regular expression, and the match
 /// option `grpc` does not accept parameters after the content type.
-fn grpc_headers() -> Vec<HeaderMatcher> {
+fn grpc_header_matchers() -> Vec<HeaderMatcher> {
     let begins_with = |prefix: &str, invert_match| HeaderMatcher {
         name: "content-type".to_owned(),
         invert_match,
@@ -352,7 +357,7 @@ fn pack_as<Whole: Name>(message: impl Message) -> Any {
     }
 }
 
-fn address(at: SocketAddr) -> Address {
+fn to_proto_address(at: SocketAddr) -> Address {
     Address {
         address: Some(address::Address::SocketAddress(SocketAddress {
             address: at.ip().to_string(),
@@ -362,7 +367,7 @@ fn address(at: SocketAddr) -> Address {
     }
 }
 
-fn duration(time: Duration) -> protobuf::Duration {
+fn to_proto_duration(time: Duration) -> protobuf::Duration {
     protobuf::Duration {
         seconds: i64::try_from(time.as_secs()).unwrap_or(i64::MAX),
         nanos: i32::try_from(time.subsec_nanos()).unwrap_or_default(),

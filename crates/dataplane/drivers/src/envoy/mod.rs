@@ -49,7 +49,7 @@ use proxy::plane::{NextCheck, Plane, PlaneDetail, Report};
 /// Time within which an Envoy that starts together with the agent connects.
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Interval between lookups of a host name.
-const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
+const DNS_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum time that new endpoints wait for the first lookup of their host.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -99,7 +99,7 @@ impl EnvoyPlane {
             composer: ResourceBuilder::new(settings.bind).with_fallback(settings.is_needed),
             hosts: settings
                 .hostnames
-                .map(|resolver| NameTracker::new(resolver, LOOKUP_INTERVAL)),
+                .map(|resolver| NameTracker::new(resolver, DNS_LOOKUP_INTERVAL)),
             lookup_reporter: Reporter::default(),
             settings_file: settings.settings_file.map(SettingsFile::new),
             is_needed: settings.is_needed,
@@ -125,7 +125,10 @@ impl EnvoyPlane {
         if !self.is_needed {
             return self.server.problem.clone().map(Problem::into_warning);
         }
-        let (address, is_absent) = (self.server.address, self.server.status.served().is_absent);
+        let (address, is_absent) = (
+            self.server.address,
+            self.server.status.served_routes().is_absent,
+        );
         (is_absent && self.connect_deadline <= Instant::now()).then(|| {
             Problem::failed("envoy", format!("no Envoy has connected to {address}"))
                 .because("SIDECAR_PROXY is envoy, so services are not reachable from this host")
@@ -134,7 +137,7 @@ impl EnvoyPlane {
         })
     }
 
-    fn publish(&mut self, routes: u64) {
+    fn publish_resources(&mut self, routes: u64) {
         if let Some(hosts) = &mut self.hosts {
             hosts.set_names(&self.composer.hostnames());
             self.composer
@@ -188,39 +191,39 @@ impl Plane for EnvoyPlane {
             hosts.set_names(&self.composer.hostnames());
             hosts.wait_for_first_results(FIRST_LOOKUP_TIMEOUT).await;
         }
-        self.publish(routes.number);
+        self.publish_resources(routes.number);
         None
     }
 
-    async fn check(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheck {
         self.server.listen().await;
         self.reporter.set(self.connection_problem());
         let routes = self.published?;
         if self.read_settings().await {
-            self.publish(routes);
+            self.publish_resources(routes);
         }
         None
     }
 
     /// Ends the streams. Each Envoy keeps its resources.
-    async fn end(self, _leaving: bool) {
+    async fn shut_down(self, _leaving: bool) {
         drop(self.server);
     }
 
     fn report(&self) -> Report {
         let status = &self.server.status;
         Report {
-            served: self.is_needed.then(|| status.served()),
+            served: self.is_needed.then(|| status.served_routes()),
             error: self.server.problem.clone().filter(|_| self.is_needed),
             detail: PlaneDetail::Envoy(Arc::new(status.current())),
         }
     }
 
-    async fn event(&mut self) -> NextCheck {
+    async fn wait_for_event(&mut self) -> NextCheck {
         let lookup = OptionFuture::from(self.hosts.as_mut().map(NameTracker::changed));
         tokio::select! {
             () = self.server.status.progress.notified() => self.push_to_server(self.published?),
-            Some(()) = lookup => self.publish(self.published?),
+            Some(()) = lookup => self.publish_resources(self.published?),
         }
         None
     }

@@ -17,7 +17,7 @@ use catalog::{Protocol, ProxyMode};
 use routes::Routes;
 
 use super::names::{is_grpc, route_of_cluster};
-use proxy::calls::{InstanceCalls, InstanceName, increase};
+use proxy::calls::{InstanceCallCounts, InstanceName, counter_increase};
 
 /// Counters of one endpoint in one cluster.
 #[derive(Debug, Clone, Copy, Default)]
@@ -33,13 +33,13 @@ pub(super) struct EndpointCounts {
 }
 
 /// Counters by cluster and address.
-pub(super) type Endpoints = HashMap<(String, SocketAddr), EndpointCounts>;
+pub(super) type CountsByEndpoint = HashMap<(String, SocketAddr), EndpointCounts>;
 
 /// Outcomes since the last reading.
 #[derive(Debug, Default)]
 pub(super) struct Outcomes {
     pub(super) by_port: BTreeMap<u16, PortOutcome>,
-    pub(super) instances: Vec<InstanceCalls>,
+    pub(super) instances: Vec<InstanceCallCounts>,
 }
 
 /// Errors at one port that the cluster statistics do not include.
@@ -51,7 +51,7 @@ pub(super) struct PortOutcome {
 
 /// State of the last reading.
 #[derive(Debug, Default)]
-pub(super) struct LastEndpoints {
+pub(super) struct LastEndpointCounts {
     /// Each endpoint's counters, and how many abandoned requests were already reported. `None`
     /// before the first reading.
     counts: Option<HashMap<(String, SocketAddr), (EndpointCounts, u64)>>,
@@ -65,8 +65,12 @@ impl EndpointCounts {
     }
 }
 
-impl LastEndpoints {
-    pub(super) fn advance(&mut self, endpoints: Endpoints, routes: &Routes) -> Outcomes {
+impl LastEndpointCounts {
+    pub(super) fn take_outcomes(
+        &mut self,
+        endpoints: CountsByEndpoint,
+        routes: &Routes,
+    ) -> Outcomes {
         let (mut outcomes, mut kept) = (Outcomes::default(), HashMap::new());
         for (key, now) in endpoints {
             let (earlier, reported) = match &self.counts {
@@ -88,11 +92,11 @@ impl LastEndpoints {
                 continue;
             };
             let outcome = outcomes.by_port.entry(port).or_default();
-            let mut errors = increase(now.errors, earlier.errors);
-            let mut total = errors + increase(now.successes, earlier.successes);
+            let mut errors = counter_increase(now.errors, earlier.errors);
+            let mut total = errors + counter_increase(now.successes, earlier.successes);
             if route.mode == ProxyMode::Tcp {
-                total = increase(now.connections, earlier.connections);
-                errors = increase(now.failed_connects, earlier.failed_connects);
+                total = counter_increase(now.connections, earlier.connections);
+                errors = counter_increase(now.failed_connects, earlier.failed_connects);
             } else if is_grpc(&cluster) {
                 outcome.grpc_errors += errors;
             } else {
@@ -108,11 +112,11 @@ impl LastEndpoints {
                     address,
                 )
             {
-                outcomes.instances.push(InstanceCalls {
+                outcomes.instances.push(InstanceCallCounts {
                     name,
                     total,
                     errors,
-                    ..InstanceCalls::default()
+                    ..InstanceCallCounts::default()
                 });
             }
         }
@@ -134,7 +138,7 @@ mod tests {
         routes
             .by_port
             .insert(80, route("web", ProxyMode::Http, &[address]).into());
-        let mut last = LastEndpoints::default();
+        let mut last = LastEndpointCounts::default();
         for (case, [requests, active, successes], given_up) in [
             ("before the agent, with a stream", [9, 1, 5], 0),
             ("the stream ends", [9, 0, 5], 0),
@@ -150,7 +154,8 @@ mod tests {
                 successes,
                 ..EndpointCounts::default()
             };
-            let outcomes = last.advance([(("web:80".to_owned(), address), counts)].into(), &routes);
+            let outcomes =
+                last.take_outcomes([(("web:80".to_owned(), address), counts)].into(), &routes);
             assert_eq!(outcomes.by_port[&80].abandoned, given_up, "{case}");
             let errors: u64 = outcomes.instances.iter().map(|calls| calls.errors).sum();
             assert_eq!(errors, given_up, "{case}");

@@ -36,7 +36,7 @@ use super::{
     names::{ServiceKey, grpc_cluster_of},
     service_settings::SettingsByService,
 };
-use proxy::is_listener;
+use proxy::is_own_listener;
 use routes::{Endpoint, PortPlacement, Route, Routes};
 
 /// Number of resource updates whose change lists are kept. An xDS stream that is further behind has
@@ -347,14 +347,14 @@ impl ResourceBuilder {
             if self.resources.is_some() {
                 changes.extend(self.encode(&key, outline, &endpoints));
             }
-            self.record(key, outline);
+            self.record_resource_set(key, outline);
         }
         let resources = self.resources.as_mut();
         resources.is_some_and(|resources| resources.apply(changes))
     }
 
     /// Stores which resources a service has at a port, and updates the totals.
-    fn record(&mut self, key: ServiceKey, outline: ResourceSet) {
+    fn record_resource_set(&mut self, key: ServiceKey, outline: ResourceSet) {
         let before = self.resource_sets.remove(&key).unwrap_or_default();
         for kind in ResourceType::ALL {
             self.counts[kind.index()] += outline.count(kind);
@@ -427,7 +427,7 @@ impl ResourceBuilder {
         };
         let upstream = |name: &Arc<str>, exists: bool, is_grpc| {
             let cluster = exists.then(|| encode::cluster(name, is_grpc, &service_settings));
-            let assignment = exists.then(|| encode::assignment(name, endpoints));
+            let assignment = exists.then(|| encode::load_assignment(name, endpoints));
             [
                 resource(ResourceType::Cluster, name, cluster),
                 resource(ResourceType::Endpoints, name, assignment),
@@ -483,7 +483,7 @@ impl ResourceBuilder {
             .map(|endpoint| (endpoint, true, has_reserve));
         for (endpoint, drains, is_reserve) in alive.chain(leaving) {
             let mut address = endpoint.address;
-            if is_listener(listener, address) {
+            if is_own_listener(listener, address) {
                 continue;
             }
             if let Some(ip) = self.hosts.get(&endpoint.hostname)

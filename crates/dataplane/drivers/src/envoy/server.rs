@@ -43,7 +43,7 @@ const CONNECTION_STREAMS_MAX: u32 = 16;
 const REQUEST_BYTES_MAX: usize = 32 << 20;
 /// Capacity of the response queue. At most one response per resource type is outstanding, so it
 /// never fills up.
-const QUEUE_DEPTH: usize = 8;
+const RESPONSE_QUEUE_CAPACITY: usize = 8;
 /// HTTP/2 keepalive, to detect vanished peers: time without traffic before a ping, and timeout for
 /// its answer.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -84,7 +84,7 @@ impl XdsServer {
         let listener = match TcpListener::bind(self.address).await {
             Ok(listener) => listener,
             Err(error) => {
-                let explain = || AgentPort::Xds.problem(self.address, &error);
+                let explain = || AgentPort::Xds.bind_problem(self.address, &error);
                 self.problem.get_or_insert_with(explain);
                 return self.status.set_listening(Err(error.to_string()));
             }
@@ -97,7 +97,7 @@ impl XdsServer {
             status: self.status.clone(),
         });
         let routes = Routes::new(service.max_decoding_message_size(REQUEST_BYTES_MAX));
-        let mut protocols = http_server::protocols().http2_only();
+        let mut protocols = http_server::default_protocols().http2_only();
         protocols
             .http2()
             .max_concurrent_streams(CONNECTION_STREAMS_MAX)
@@ -139,7 +139,7 @@ impl AggregatedDiscoveryService for XdsService {
         &self,
         call: TonicRequest<Streaming<DiscoveryRequest>>,
     ) -> Result<TonicResponse<Self::StreamAggregatedResourcesStream>, Status> {
-        self.open(call.into_inner())
+        self.open_stream(call.into_inner())
     }
 
     type DeltaAggregatedResourcesStream = Responses<DeltaDiscoveryResponse>;
@@ -148,12 +148,12 @@ impl AggregatedDiscoveryService for XdsService {
         &self,
         call: TonicRequest<Streaming<DeltaDiscoveryRequest>>,
     ) -> Result<TonicResponse<Self::DeltaAggregatedResourcesStream>, Status> {
-        self.open(call.into_inner())
+        self.open_stream(call.into_inner())
     }
 }
 
 impl XdsService {
-    fn open<Q: XdsRequest>(
+    fn open_stream<Q: XdsRequest>(
         &self,
         requests: Streaming<Q>,
     ) -> Result<TonicResponse<Responses<Q::Response>>, Status> {
@@ -162,7 +162,7 @@ impl XdsService {
                 "{STREAMS_MAX} streams are open already"
             )));
         };
-        let (responses_tx, responses_rx) = mpsc::channel(QUEUE_DEPTH);
+        let (responses_tx, responses_rx) = mpsc::channel(RESPONSE_QUEUE_CAPACITY);
         let stream = XdsStream {
             number,
             node: self.node.clone(),
@@ -201,8 +201,8 @@ impl XdsStream {
         loop {
             while let Some(response) = self.subscription.poll(Instant::now().into_std()) {
                 self.status
-                    .count(response.kind, |status| &mut status.responses);
-                let response = Q::response(response, &self.node);
+                    .increment_counter(response.kind, |status| &mut status.responses);
+                let response = Q::encode_response(response, &self.node);
                 if responses_tx.try_send(Ok(response)).is_err() {
                     return;
                 }
@@ -248,9 +248,13 @@ impl XdsStream {
             return;
         };
         let now = Instant::now().into_std();
-        match self.subscription.request(kind, request, now) {
-            Some(true) => self.status.count(kind, |status| &mut status.acks),
-            Some(false) => self.status.count(kind, |status| &mut status.nacks),
+        match self.subscription.handle_request(kind, request, now) {
+            Some(true) => self
+                .status
+                .increment_counter(kind, |status| &mut status.acks),
+            Some(false) => self
+                .status
+                .increment_counter(kind, |status| &mut status.nacks),
             None => {}
         }
     }
@@ -264,7 +268,7 @@ trait XdsRequest: Send + 'static {
     /// Splits the request into the client's node identity, if sent, the type URL, and the
     /// protocol-independent request.
     fn into_parts(self) -> (Option<Node>, String, Request);
-    fn response(response: Response, node: &str) -> Self::Response;
+    fn encode_response(response: Response, node: &str) -> Self::Response;
 }
 
 fn control_plane(node: &str) -> Option<ControlPlane> {
@@ -299,7 +303,7 @@ impl XdsRequest for DiscoveryRequest {
         (self.node, self.type_url, request)
     }
 
-    fn response(response: Response, node: &str) -> DiscoveryResponse {
+    fn encode_response(response: Response, node: &str) -> DiscoveryResponse {
         let resources = response.resources.iter();
         DiscoveryResponse {
             version_info: response.version,
@@ -330,7 +334,7 @@ impl XdsRequest for DeltaDiscoveryRequest {
         (self.node, self.type_url, request)
     }
 
-    fn response(response: Response, node: &str) -> DeltaDiscoveryResponse {
+    fn encode_response(response: Response, node: &str) -> DeltaDiscoveryResponse {
         let resources = response.resources.iter().map(|resource| DeltaResource {
             name: resource.name.to_string(),
             version: resource.version.clone(),

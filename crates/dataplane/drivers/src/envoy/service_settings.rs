@@ -19,7 +19,7 @@ use sys::{
 /// Maximum size of the file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Wildcard key: its settings apply to all services that are not listed.
-const WILDCARD: &str = "*";
+const ALL_SERVICES_KEY: &str = "*";
 
 /// Settings of all services.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
@@ -118,7 +118,7 @@ impl SettingsByService {
 
     /// Returns the settings of a service.
     pub fn for_service(&self, service: &str) -> ServiceSettings {
-        let settings = self.0.get(service).or_else(|| self.0.get(WILDCARD));
+        let settings = self.0.get(service).or_else(|| self.0.get(ALL_SERVICES_KEY));
         settings.cloned().unwrap_or_default()
     }
 }

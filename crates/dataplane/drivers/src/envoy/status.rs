@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use proxy::plane::{
     ServedRoutes,
-    status::envoy::{Counts, EnvoyStatus, RejectedStatus, StreamStatus},
+    status::envoy::{CountsByResourceType, EnvoyStatus, RejectedStatus, StreamStatus},
 };
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
 };
 
 /// Maximum number of rejected resources in the status.
-const REJECTED_MAX: usize = 1024;
+const REJECTED_RESOURCES_MAX: usize = 1024;
 
 /// Status that all streams update.
 #[derive(Debug, Default)]
@@ -37,14 +37,14 @@ struct StatusState {
     status: EnvoyStatus,
     /// Versions of the newest routes, and of the resources built from them.
     newest: Option<(u64, u64)>,
-    streams: BTreeMap<u64, Stream>,
+    streams: BTreeMap<u64, StreamState>,
     /// The last routes that all connected Envoys had applied.
     served: ServedRoutes,
     next: u64,
 }
 
 #[derive(Debug, Default)]
-struct Stream {
+struct StreamState {
     status: StreamStatus,
     /// Version of the resources that the client has fully acknowledged or rejected.
     settled_at: Option<u64>,
@@ -57,7 +57,7 @@ impl SharedStatus {
     }
 
     /// Returns the routes that all connected Envoys have.
-    pub(super) fn served(&self) -> ServedRoutes {
+    pub(super) fn served_routes(&self) -> ServedRoutes {
         let content = &mut *self.lock();
         let (served, streams) = (&mut content.served, content.streams.values());
         served.is_absent = content.streams.is_empty();
@@ -96,7 +96,10 @@ impl SharedStatus {
                 .values()
                 .map(|stream| stream.status.clone())
                 .collect(),
-            rejected: rejected.into_values().take(REJECTED_MAX).collect(),
+            rejected: rejected
+                .into_values()
+                .take(REJECTED_RESOURCES_MAX)
+                .collect(),
             ..content.status.clone()
         }
     }
@@ -111,7 +114,7 @@ impl SharedStatus {
     pub(super) fn set_resource_counts(&self, count: impl Fn(ResourceType) -> usize) {
         let status = &mut self.lock().status;
         status.routing = true;
-        status.resources = by_kind(count);
+        status.resources = per_resource_type(count);
     }
 
     /// Whether an Envoy is connected.
@@ -140,12 +143,12 @@ impl SharedStatus {
                 Protocol::Sotw => "sotw",
                 Protocol::Delta => "delta",
             },
-            held: by_kind(|_| 0),
+            held: per_resource_type(|_| 0),
             ..StreamStatus::default()
         };
-        let stream = Stream {
+        let stream = StreamState {
             status,
-            ..Stream::default()
+            ..StreamState::default()
         };
         content.streams.insert(number, stream);
         Some(number)
@@ -164,16 +167,23 @@ impl SharedStatus {
     }
 
     /// Increments one of the counters by resource type.
-    pub(super) fn count(&self, kind: ResourceType, counter: fn(&mut EnvoyStatus) -> &mut Counts) {
+    pub(super) fn increment_counter(
+        &self,
+        kind: ResourceType,
+        counter: fn(&mut EnvoyStatus) -> &mut CountsByResourceType,
+    ) {
         let status = &mut self.lock().status;
         *counter(status).entry(kind.as_str()).or_default() += 1;
     }
 
     pub(super) fn update_stream(&self, number: u64, subscription: &Subscription) {
         let settled = subscription.is_settled();
-        let settled_at = subscription.settled_at();
-        let counts = by_kind(|kind| subscription.count(kind));
-        let rejected = subscription.rejections().take(REJECTED_MAX).collect();
+        let settled_at = subscription.settled_version();
+        let counts = per_resource_type(|kind| subscription.count(kind));
+        let rejected = subscription
+            .rejections()
+            .take(REJECTED_RESOURCES_MAX)
+            .collect();
         let mut content = self.lock();
         if let Some(stream) = content.streams.get_mut(&number) {
             (stream.status.settled, stream.status.held) = (settled, counts);
@@ -183,7 +193,7 @@ impl SharedStatus {
     }
 }
 
-fn by_kind<T>(value: impl Fn(ResourceType) -> T) -> BTreeMap<&'static str, T> {
+fn per_resource_type<T>(value: impl Fn(ResourceType) -> T) -> BTreeMap<&'static str, T> {
     ResourceType::ALL
         .map(|kind| (kind.as_str(), value(kind)))
         .into()

@@ -36,8 +36,8 @@ use super::{
 };
 
 /// Suffix of the state-of-the-world version of listeners in [`ListenerEncoding::Current`].
-const CURRENT_FORM_SUFFIX: &str = "-2";
-/// Length of a version hash, without [`CURRENT_FORM_SUFFIX`].
+const CURRENT_ENCODING_SUFFIX: &str = "-2";
+/// Length of a version hash, without [`CURRENT_ENCODING_SUFFIX`].
 const HASH_DIGITS: usize = 16;
 /// Maximum length of an Envoy's error message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1024;
@@ -68,8 +68,8 @@ pub struct Request {
     /// Names and versions of the resources that the client already has. Only in the first request
     /// of the delta protocol.
     pub initial: Vec<(String, String)>,
-    /// [`Response::version`] of the last response that the client has accepted. State-of-the-world
-    /// protocol only.
+    /// [`Response::api_version`] of the last response that the client has accepted.
+    /// State-of-the-world protocol only.
     pub version: String,
 }
 
@@ -145,7 +145,7 @@ impl Subscription {
 
     /// Returns the [`Resources::number`] that the client has fully accepted or rejected; `None`
     /// while changes are outstanding, or before it has subscribed.
-    pub fn settled_at(&self) -> Option<u64> {
+    pub fn settled_version(&self) -> Option<u64> {
         let resources = self.resources.as_ref()?;
         let is_subscribed = |kind: ResourceType| self.kinds[kind.index()].is_subscribed;
         let is_complete =
@@ -170,7 +170,7 @@ impl Subscription {
         if let Some(changed) = changed {
             for (kind, name) in changed {
                 let state = &mut self.kinds[kind.index()];
-                if state.wants(name) || state.client.contains_key(name) {
+                if state.is_subscribed_to(name) || state.client.contains_key(name) {
                     state.dirty.insert(name.clone());
                 }
             }
@@ -183,7 +183,12 @@ impl Subscription {
 
     /// Processes a request for a resource type. Returns `Some(true)` if it ACKs the outstanding
     /// response, `Some(false)` if it NACKs it, and otherwise `None`.
-    pub fn request(&mut self, kind: ResourceType, request: Request, now: Instant) -> Option<bool> {
+    pub fn handle_request(
+        &mut self,
+        kind: ResourceType,
+        request: Request,
+        now: Instant,
+    ) -> Option<bool> {
         let state = &mut self.kinds[kind.index()];
         let answered = state
             .pending
@@ -257,7 +262,7 @@ impl Subscription {
             if kind == ResourceType::Cluster {
                 self.resend_endpoints(&changes);
             }
-            return Some(self.response(kind, changes));
+            return Some(self.build_response(kind, changes));
         }
     }
 
@@ -306,18 +311,21 @@ impl Subscription {
         let removals = trial.map(|_| &state.dirty);
         let candidates = trial.unwrap_or(&state.dirty).iter();
         let candidates = candidates.chain(removals.into_iter().flatten());
-        let form =
-            if !state.has_sent_response && state.first_version == version_of_0_3(kind, resources) {
-                ListenerEncoding::V0_3
-            } else {
-                default_encoding(state)
-            };
+        let form = if !state.has_sent_response
+            && state.first_version == legacy_v0_3_version(kind, resources)
+        {
+            ListenerEncoding::V0_3
+        } else {
+            default_encoding(state)
+        };
         for name in candidates {
             let client = state.client.get(name);
             let is_held = |former: &&Arc<Resource>| {
                 client.and_then(ClientState::version) == Some(&former.version)
             };
-            let target = resources.get(kind, name).filter(|_| state.wants(name));
+            let target = resources
+                .get(kind, name)
+                .filter(|_| state.is_subscribed_to(name));
             let target = target.map(|current| {
                 let former = ListenerEncoding::LEGACY.map(|form| current.in_encoding(form));
                 former
@@ -402,7 +410,7 @@ impl Subscription {
         name: &str,
         resources: &Resources,
     ) -> SendDecision {
-        if kind != ResourceType::Listener || self.kinds[kind.index()].holds(name) {
+        if kind != ResourceType::Listener || self.kinds[kind.index()].client_has(name) {
             return SendDecision::Allowed;
         }
         let [clusters, endpoints, _] = &self.kinds;
@@ -412,7 +420,7 @@ impl Subscription {
         if clusters.rejected.contains_key(name) || endpoints.rejected.contains_key(name) {
             return SendDecision::Blocked;
         }
-        let is_ready = |name: &str| clusters.is_sure_to_hold(name) && endpoints.holds(name);
+        let is_ready = |name: &str| clusters.client_surely_has(name) && endpoints.client_has(name);
         // If only the cluster for gRPC is rejected, the listener is sent after
         // `DEPENDENCY_WAIT_MAX`.
         let grpc = grpc_cluster_of(name);
@@ -431,14 +439,14 @@ impl Subscription {
             ResourceType::Endpoints => (clusters, name),
             ResourceType::Listener => return SendDecision::Allowed,
         };
-        if before.is_subscribed && before.may_hold(name) {
+        if before.is_subscribed && before.client_may_have(name) {
             SendDecision::Wait
         } else {
             SendDecision::Allowed
         }
     }
 
-    fn response(&mut self, kind: ResourceType, changes: Vec<ResourceChange>) -> Response {
+    fn build_response(&mut self, kind: ResourceType, changes: Vec<ResourceChange>) -> Response {
         self.nonces += 1;
         let nonce = self.nonces.to_string();
         let state = &mut self.kinds[kind.index()];
@@ -466,7 +474,7 @@ impl Subscription {
                 if kind == ResourceType::Listener
                     && default_encoding(state) == ListenerEncoding::Current
                 {
-                    version.push_str(CURRENT_FORM_SUFFIX);
+                    version.push_str(CURRENT_ENCODING_SUFFIX);
                 }
                 // Envoy keeps endpoints that a response omits, but removes omitted clusters and
                 // listeners.
@@ -488,7 +496,7 @@ impl Subscription {
     }
 }
 
-/// Returns the [`Response::version`] for these resources, which are ordered by name.
+/// Returns the [`Response::api_version`] for these resources, which are ordered by name.
 fn version_of<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>) -> String {
     let mut hash = Xxh3::new();
     for resource in resources {
@@ -499,7 +507,7 @@ fn version_of<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>) -> String 
 }
 
 /// Returns the version that 0.3.0 gave to all resources of a type.
-fn version_of_0_3(kind: ResourceType, resources: &Resources) -> String {
+fn legacy_v0_3_version(kind: ResourceType, resources: &Resources) -> String {
     let all = resources.all(kind);
     version_of(all.map(|current| current.in_encoding(ListenerEncoding::V0_3)))
 }

@@ -20,10 +20,10 @@ use tokio::time::Instant;
 use super::{
     calls::{self, LastStats, Stats},
     names::route_of_cluster,
-    outcomes::{EndpointCounts, Endpoints, LastEndpoints},
+    outcomes::{CountsByEndpoint, EndpointCounts, LastEndpointCounts},
 };
 use proxy::{
-    calls::{CallSample, ReadingContext},
+    calls::{CallSample, CounterReadContext},
     plane::Counters,
     traffic::{EndpointTraffic, Traffic},
 };
@@ -45,7 +45,7 @@ pub struct AdminClient {
     address: Option<String>,
     client: HttpClient,
     last_stats: Mutex<LastStats>,
-    last_endpoints: Mutex<LastEndpoints>,
+    last_endpoints: Mutex<LastEndpointCounts>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -110,7 +110,7 @@ impl Counters for AdminClient {
     ) -> BoxFuture<'a, ()> {
         Box::pin(async {
             match self.read().await {
-                Ok((clusters, times)) => clusters.count(&times, routes, traffic),
+                Ok((clusters, times)) => clusters.add_to_traffic(&times, routes, traffic),
                 Err(trouble) => traffic.error = Some(trouble),
             }
         })
@@ -118,7 +118,7 @@ impl Counters for AdminClient {
 
     fn take_calls<'a>(
         &'a self,
-        reading: ReadingContext<'a>,
+        reading: CounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallSample, String>> {
         Box::pin(async move {
             let (stats, clusters) = tokio::join!(self.read_stats(), self.read_clusters());
@@ -126,8 +126,9 @@ impl Counters for AdminClient {
             // Tolerate a failure of `/clusters`: it is far larger than `/stats`, which is useful on
             // its own.
             let endpoints = clusters.ok().map(|clusters| clusters.endpoints());
-            let outcomes = endpoints
-                .map(|endpoints| lock(&self.last_endpoints).advance(endpoints, reading.routes));
+            let outcomes = endpoints.map(|endpoints| {
+                lock(&self.last_endpoints).take_outcomes(endpoints, reading.routes)
+            });
             Ok(stats.take_calls(&mut lock(&self.last_stats), outcomes, reading.routes))
         })
     }
@@ -192,8 +193,8 @@ impl AdminClient {
 }
 
 impl Clusters {
-    fn endpoints(&self) -> Endpoints {
-        let mut endpoints = Endpoints::new();
+    fn endpoints(&self) -> CountsByEndpoint {
+        let mut endpoints = CountsByEndpoint::new();
         for cluster in &self.cluster_statuses {
             for host in &cluster.host_statuses {
                 let Some(at) = &host.address.socket_address else {
@@ -214,16 +215,16 @@ impl Clusters {
         endpoints
     }
 
-    fn count(&self, times: &HashMap<String, f64>, routes: &Routes, traffic: &mut Traffic) {
+    fn add_to_traffic(&self, times: &HashMap<String, f64>, routes: &Routes, traffic: &mut Traffic) {
         for cluster in &self.cluster_statuses {
             let Some((number, route)) = route_of_cluster(&cluster.name, routes) else {
                 continue;
             };
             let is_tcp = route.mode == ProxyMode::Tcp;
             let hosts = cluster.host_statuses.iter();
-            let port = traffic.port(number);
+            let port = traffic.port_entry(number);
             for endpoint in hosts.filter_map(|host| endpoint_traffic(host, is_tcp)) {
-                port.add(endpoint, is_tcp);
+                port.add_endpoint_and_total(endpoint, is_tcp);
             }
             // Envoy replaces colons in the names of statistics.
             if !is_tcp && let Some(sum_ms) = times.get(&cluster.name.replace(':', "_")) {
@@ -309,7 +310,7 @@ mod tests {
         let times = HashMap::from([("web_80".to_owned(), 1.5), ("web_80_grpc".to_owned(), 2.0)]);
         let routes = proxy::test_data::routes(&[(80, "web", ProxyMode::Http)]);
         let mut traffic = Traffic::default();
-        clusters.count(&times, &routes, &mut traffic);
+        clusters.add_to_traffic(&times, &routes, &mut traffic);
         assert_eq!(traffic.ports.len(), 1);
         let port = &traffic.ports[&80];
         assert_eq!((port.requests_total, port.sum_ms), (5, Some(3.5)));

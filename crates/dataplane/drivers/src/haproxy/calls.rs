@@ -18,12 +18,13 @@ use tokio::time::Instant;
 
 use super::stat::{StatRow, StatTable, port_from_name};
 use proxy::calls::{
-    CallSample, Calls, InstanceCalls, InstanceName, UndetectableErrors, Unit, increase,
+    CallSample, InstanceCallCounts, InstanceName, SourceCallCounts, UndetectableErrors, Unit,
+    counter_increase,
 };
 
 /// First version that ends a request when its client closes the connection (`option abortonclose`
 /// by default).
-const ABORTS_ON_CLOSE: (u32, u32) = (3, 3);
+const ABORT_ON_CLOSE_MIN_VERSION: (u32, u32) = (3, 3);
 
 /// Turns HAProxy's cumulative counters into calls since the last reading.
 #[derive(Debug)]
@@ -36,7 +37,7 @@ pub(super) struct CallTracker {
     /// The last counters, keyed by backend name, or by frontend name if the port has no backend.
     proxies: HashMap<String, ProxyCounts>,
     /// Calls not yet returned by [`CallTracker::take`], by service.
-    untaken: BTreeMap<String, Calls>,
+    untaken: BTreeMap<String, SourceCallCounts>,
     /// Total and error counts not yet returned by [`CallTracker::take`], by instance.
     untaken_instances: BTreeMap<InstanceName, (u64, u64)>,
 }
@@ -97,11 +98,11 @@ impl CallStats {
 
     fn since(self, earlier: Self) -> Self {
         Self {
-            total: increase(self.total, earlier.total),
-            status_4xx: increase(self.status_4xx, earlier.status_4xx),
-            status_5xx: increase(self.status_5xx, earlier.status_5xx),
-            other_failures: increase(self.other_failures, earlier.other_failures),
-            client_aborts: increase(self.client_aborts, earlier.client_aborts),
+            total: counter_increase(self.total, earlier.total),
+            status_4xx: counter_increase(self.status_4xx, earlier.status_4xx),
+            status_5xx: counter_increase(self.status_5xx, earlier.status_5xx),
+            other_failures: counter_increase(self.other_failures, earlier.other_failures),
+            client_aborts: counter_increase(self.client_aborts, earlier.client_aborts),
         }
     }
 }
@@ -221,15 +222,15 @@ impl CallTracker {
     pub(super) fn take(&mut self) -> CallSample {
         let calls = std::mem::take(&mut self.untaken).into_iter();
         let instances = std::mem::take(&mut self.untaken_instances).into_iter();
-        let instances = instances.map(|(name, (total, errors))| InstanceCalls {
+        let instances = instances.map(|(name, (total, errors))| InstanceCallCounts {
             name,
             total,
             errors,
-            ..InstanceCalls::default()
+            ..InstanceCallCounts::default()
         });
         CallSample {
             calls: calls
-                .map(|(service, calls)| Calls { service, ..calls })
+                .map(|(service, calls)| SourceCallCounts { service, ..calls })
                 .collect(),
             instances: instances.collect(),
         }
@@ -242,16 +243,18 @@ fn unobservable_errors(backend: &str, unit: Unit, version: (u32, u32)) -> Undete
         .strip_prefix('g')
         .is_some_and(|number| number.parse::<u16>().is_ok());
     match unit {
-        Unit::Connections => UndetectableErrors::HAPROXY_CONTENT,
-        _ if is_grpc_pool || backend.starts_with("grpc-") => UndetectableErrors::HAPROXY_GRPC,
-        _ if version < ABORTS_ON_CLOSE => UndetectableErrors::HAPROXY_ABORTS,
+        Unit::Connections => UndetectableErrors::HAPROXY_PAYLOAD_ERRORS,
+        _ if is_grpc_pool || backend.starts_with("grpc-") => {
+            UndetectableErrors::HAPROXY_GRPC_STATUSES
+        }
+        _ if version < ABORT_ON_CLOSE_MIN_VERSION => UndetectableErrors::HAPROXY_CLIENT_ABORTS,
         Unit::Requests => UndetectableErrors::NONE,
     }
 }
 
 /// Parses the counters of the backends in a `show stat` table. A frontend is included if its port
 /// has no backend, as it then responds by itself.
-pub(super) fn parse<'a>(
+pub(super) fn parse_proxy_counts<'a>(
     table: &str,
     version: (u32, u32),
     route_of: &dyn Fn(&str) -> Option<&'a Route>,
@@ -311,11 +314,12 @@ mod tests {
         let names = rows.lines().filter_map(|row| row.split(',').next());
         let routes = names.filter_map(|name| Some((name, route(service_of(name)?, Http, &[]))));
         let routes = HashMap::<_, _>::from_iter(routes);
-        let proxies = parse(&format!("{HEAD}{rows}"), (2, 6), &|proxy| routes.get(proxy));
+        let proxies =
+            parse_proxy_counts(&format!("{HEAD}{rows}"), (2, 6), &|proxy| routes.get(proxy));
         let process = (pid, Duration::from_secs(uptime_secs));
         ledger.record_reading(process, Instant::now(), proxies, false);
         let calls = ledger.take().calls.into_iter();
-        let line = |calls: Calls| {
+        let line = |calls: SourceCallCounts| {
             format!(
                 "{} {} {} {}",
                 calls.service, calls.total, calls.errors, calls.open
@@ -347,7 +351,7 @@ stats,BACKEND,0,9,0,http,0,9,";
         let web = route("web", Http, &[([10, 0, 0, 1], 80).into()]);
         let (mut ledger, proxies) = (
             CallTracker::default(),
-            parse(table, (3, 4), &|_| Some(&web)),
+            parse_proxy_counts(table, (3, 4), &|_| Some(&web)),
         );
         ledger.record_reading((1, Duration::ZERO), Instant::now(), proxies, false);
         let calls = ledger.take().calls;
@@ -378,7 +382,7 @@ stats,BACKEND,0,9,0,http,0,9,";
                 format!("{head}\nh0,a,http,10.0.0.1:80,{server}\nh0,BACKEND,http,,{backend}");
             let (mut ledger, proxies) = (
                 CallTracker::default(),
-                parse(&table, (3, 4), &|_| Some(&web)),
+                parse_proxy_counts(&table, (3, 4), &|_| Some(&web)),
             );
             ledger.record_reading((1, Duration::ZERO), Instant::now(), proxies, false);
             let CallSample { calls, instances } = ledger.take();

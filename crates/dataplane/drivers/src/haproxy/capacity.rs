@@ -6,14 +6,14 @@ use std::{fs, num::NonZeroUsize};
 use rustix::process::{Pid, Resource, getrlimit};
 
 /// The `maxconn` value that lets HAProxy accept as many connections as its descriptor limit allows.
-pub(super) const CONNECTIONS_AUTOMATIC: u64 = 0;
+pub(super) const MAXCONN_AUTOMATIC: u64 = 0;
 /// Descriptors that HAProxy needs besides those of listeners and connections: a fixed number, and a
 /// number per thread.
 const DESCRIPTORS_RESERVED: u64 = 256;
 const DESCRIPTORS_PER_THREAD: u64 = 3;
 /// Maximum number of threads of HAProxy, and of thread groups.
 const THREADS_MAX: u64 = 1024;
-const GROUPS_MAX: u64 = 32;
+const THREAD_GROUPS_MAX: u64 = 32;
 /// Number of threads that every HAProxy version keeps in one group. HAProxy 3.4 splits more into
 /// several groups.
 const GROUP_THREADS_MAX: u64 = 16;
@@ -21,7 +21,7 @@ const GROUP_THREADS_MAX: u64 = 16;
 /// Connection and thread limits that fit within HAProxy's file descriptor limit.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Capacity {
-    /// Maximum number of concurrent connections, or [`CONNECTIONS_AUTOMATIC`].
+    /// Maximum number of concurrent connections, or [`MAXCONN_AUTOMATIC`].
     pub(super) connections: u64,
     /// Number of threads; `None` lets HAProxy choose.
     pub(super) threads: Option<u64>,
@@ -62,8 +62,9 @@ impl ProcessLimits {
     /// its version and on the operator's settings. So `maxconn` is set only if it fits in the worst
     /// case.
     pub(super) fn capacity(self, ports: u64, connections: u64) -> Capacity {
-        let needed =
-            |threads: u64| ports * threads.min(GROUPS_MAX) + DESCRIPTORS_PER_THREAD * threads;
+        let needed = |threads: u64| {
+            ports * threads.min(THREAD_GROUPS_MAX) + DESCRIPTORS_PER_THREAD * threads
+        };
         let always_fits =
             DESCRIPTORS_RESERVED + needed(THREADS_MAX) + 2 * connections <= self.descriptors;
         // Reserve at least half of the descriptors for connections.
@@ -72,7 +73,7 @@ impl ProcessLimits {
             connections: if always_fits {
                 connections
             } else {
-                CONNECTIONS_AUTOMATIC
+                MAXCONN_AUTOMATIC
             },
             threads: needs_one_group.then_some(self.processors.clamp(1, GROUP_THREADS_MAX)),
         }
@@ -104,10 +105,10 @@ mod tests {
     #[test]
     fn connections_and_threads_fit_the_descriptors() {
         for (descriptors, processors, connections, threads) in [
-            (4096, 2, CONNECTIONS_AUTOMATIC, None),
-            (4096, 128, CONNECTIONS_AUTOMATIC, Some(16)),
+            (4096, 2, MAXCONN_AUTOMATIC, None),
+            (4096, 128, MAXCONN_AUTOMATIC, Some(16)),
             // Enough for two threads, but the operator may have set more.
-            (34_000, 2, CONNECTIONS_AUTOMATIC, None),
+            (34_000, 2, MAXCONN_AUTOMATIC, None),
             (40_000, 2, 16_384, None),
             (1 << 20, 128, 16_384, None),
         ] {

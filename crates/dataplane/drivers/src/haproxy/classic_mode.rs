@@ -34,9 +34,9 @@ use super::{
 
 /// The built-in template's `maxconn`, and the number of ports that it opens for statistics.
 const CONNECTIONS_MAX: u64 = 4096;
-const STATISTICS_PORTS: usize = 1;
+const STATS_PORT_COUNT: usize = 1;
 /// Oldest HAProxy version that can configure TCP keepalive times.
-const KEEPALIVE_TIMES_VERSION: (u32, u32) = (2, 3);
+const KEEPALIVE_TIMES_MIN_VERSION: (u32, u32) = (2, 3);
 
 /// State of classic mode.
 #[derive(Debug, Default)]
@@ -81,7 +81,7 @@ impl ClassicMode {
         let routes = without_self_loops(&view.routes.with_final_weights(), haproxy.bind);
         let catalog = TemplateCatalog::new(&view.catalog, &routes);
         self.report_omissions(&catalog);
-        self.load(haproxy, &catalog, &routes).await?;
+        self.render_and_reload(haproxy, &catalog, &routes).await?;
         self.is_current = true;
         let missing = catalog.omitted.into_iter().filter(|omitted| {
             // An instance with only UDP ports is not missing from HAProxy.
@@ -95,19 +95,19 @@ impl ClassicMode {
 
     async fn prepare(&mut self, process: &HaproxyProcess) {
         let config = &process.config;
-        if ConfigFile::new(&config.config_file).restore() {
+        if ConfigFile::new(&config.config_file).restore_backup() {
             info!("reverted an unconfirmed configuration of an earlier run");
         }
         // Check the version only with the built-in commands, as configured ones may run another
         // binary.
         if config.reload_command.is_none() && config.verify_command.is_none() {
             let version = process.version().await.map(|(number, _)| number);
-            self.has_keepalive_times = version >= Some(KEEPALIVE_TIMES_VERSION);
+            self.has_keepalive_times = version >= Some(KEEPALIVE_TIMES_MIN_VERSION);
         }
     }
 
     /// Renders the configuration, and reloads HAProxy unless it already runs that configuration.
-    async fn load(
+    async fn render_and_reload(
         &mut self,
         haproxy: &mut HaproxyContext,
         catalog: &TemplateCatalog,
@@ -121,7 +121,7 @@ impl ClassicMode {
             group: &config.group,
             use_hostnames: config.use_hostnames,
             stats_socket: &config.admin_socket(),
-            capacity: capacity(config, catalog),
+            capacity: compute_capacity(config, catalog),
             has_keepalive_times: self.has_keepalive_times,
             has_syslog: haproxy.has_syslog,
         };
@@ -141,11 +141,11 @@ impl ClassicMode {
         }
         let file = ConfigFile::new(&config.config_file);
         let collect = haproxy.counters.save_before_reload(routes);
-        if let Err(error) = install(process, &file, &content, collect).await {
-            file.restore();
+        if let Err(error) = install_and_reload(process, &file, &content, collect).await {
+            file.restore_backup();
             return Err(error);
         }
-        file.confirm();
+        file.discard_backup();
         self.applied = Some(timeless);
         self.hold_down_end = Some(Instant::now() + config.hold_down);
         haproxy.status.is_running = process.is_running();
@@ -176,7 +176,7 @@ fn step_error<E: Display>(step: &'static str) -> impl Fn(E) -> HaproxyError {
 }
 
 /// Verifies and installs a configuration, and reloads HAProxy.
-async fn install(
+async fn install_and_reload(
     process: &HaproxyProcess,
     file: &ConfigFile,
     content: &str,
@@ -184,10 +184,10 @@ async fn install(
 ) -> Result<(), HaproxyError> {
     let config = &process.config;
     let socket = handover_socket(&file.text());
-    let draft = block_in_place(|| file.write(content))?;
+    let draft = block_in_place(|| file.write_draft(content))?;
     let verify = async || {
         process
-            .verify(file.draft_path())
+            .verify_config(file.draft_path())
             .await
             .map_err(step_error("verify"))
     };
@@ -219,7 +219,7 @@ async fn install(
 
 /// Returns the connection and thread limits. They are computed only if this agent starts HAProxy;
 /// with a custom reload command the process limits are unknown.
-fn capacity(config: &HaproxyConfig, catalog: &TemplateCatalog) -> Capacity {
+fn compute_capacity(config: &HaproxyConfig, catalog: &TemplateCatalog) -> Capacity {
     if config.reload_command.is_some() {
         return Capacity {
             connections: CONNECTIONS_MAX,
@@ -227,14 +227,17 @@ fn capacity(config: &HaproxyConfig, catalog: &TemplateCatalog) -> Capacity {
         };
     }
     let ports = catalog.services.values().map(|service| service.ports.len());
-    let ports = ports.sum::<usize>() + catalog.vacant.len() + STATISTICS_PORTS;
+    let ports = ports.sum::<usize>() + catalog.vacant.len() + STATS_PORT_COUNT;
     ProcessLimits::for_master(None).capacity(ports as u64, CONNECTIONS_MAX)
 }
 
 /// Returns the template's name and source.
 fn read_template(config: &HaproxyConfig) -> Result<(String, String), String> {
     let Some(path) = &config.template_file else {
-        return Ok(("haproxy.cfg".to_owned(), template::BUILT_IN.to_owned()));
+        return Ok((
+            "haproxy.cfg".to_owned(),
+            template::BUILT_IN_TEMPLATE.to_owned(),
+        ));
     };
     let bytes =
         std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
@@ -265,7 +268,7 @@ mod tests {
     use std::sync::Arc;
 
     use catalog::{
-        Author, CatalogState as Catalog, ExpiryPolicy, LocalHost, Locality, LocalityPolicy,
+        CatalogState as Catalog, ExpiryPolicy, LocalHost, Locality, LocalityPolicy, RecordAuthor,
     };
     use routes::RouteDeriver;
 
@@ -298,7 +301,7 @@ mod tests {
             catalog.member_up(host, ExpiryPolicy::Membership, now());
             let mut instance = service(host, "1", "web", &[(10_000, 8001)]);
             instance.locality = Some(LocalityPolicy::Zone);
-            catalog.apply(instance, Author::Own, now()).unwrap();
+            catalog.apply(instance, RecordAuthor::Own, now()).unwrap();
         }
         let mut deriver = RouteDeriver::for_host_at([10, 0, 0, 1].into());
         let mut plane = plane(&config);

@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use sys::files::draft::{DEFAULT_MODE, Draft, sync_directory_of};
+use sys::files::draft::{DEFAULT_FILE_MODE, DraftFile, sync_directory_of};
 
 use super::error::HaproxyError;
 
@@ -42,7 +42,7 @@ impl ConfigFile {
         }
     }
 
-    /// Destination of [`ConfigFile::write`].
+    /// Destination of [`ConfigFile::write_draft`].
     pub(super) fn draft_path(&self) -> &Path {
         &self.draft_path
     }
@@ -58,9 +58,9 @@ impl ConfigFile {
     ///
     /// # Errors
     /// If a file system operation fails. No file is left behind.
-    pub(super) fn write(&self, text: &str) -> Result<Draft, HaproxyError> {
-        let write = || -> io::Result<Draft> {
-            let mut draft = Draft::create(self.draft_path.clone(), DEFAULT_MODE)?;
+    pub(super) fn write_draft(&self, text: &str) -> Result<DraftFile, HaproxyError> {
+        let write = || -> io::Result<DraftFile> {
+            let mut draft = DraftFile::create(self.draft_path.clone(), DEFAULT_FILE_MODE)?;
             if let Ok(metadata) = fs::metadata(&self.path) {
                 draft.set_permissions(metadata.permissions())?;
                 // Only root may change the owner. Otherwise the new file belongs to the agent's
@@ -77,7 +77,7 @@ impl ConfigFile {
     ///
     /// # Errors
     /// If a file system operation fails. The file is then unchanged.
-    pub(super) fn install(&self, draft: Draft) -> Result<(), HaproxyError> {
+    pub(super) fn install(&self, draft: DraftFile) -> Result<(), HaproxyError> {
         if self.path.exists() {
             let kept = self.draft_path.with_extension("sidecar-copy");
             // Copy under a temporary name first, so that the backup is complete or absent.
@@ -88,23 +88,23 @@ impl ConfigFile {
                 write_error("keep a copy of", &self.path, &cause)
             })?;
         }
-        replace(draft.path(), &self.path).map_err(|cause| {
-            self.restore();
+        replace_file(draft.path(), &self.path).map_err(|cause| {
+            self.restore_backup();
             write_error("replace", &self.path, &cause)
         })
     }
 
     /// Deletes the backup, because the installed text works.
-    pub(super) fn confirm(&self) {
+    pub(super) fn discard_backup(&self) {
         let _ = fs::remove_file(&self.backup_path);
     }
 
     /// Restores the backup, if there is one. Returns whether it did.
-    pub(super) fn restore(&self) -> bool {
+    pub(super) fn restore_backup(&self) -> bool {
         if !self.backup_path.exists() {
             return false;
         }
-        let restored = replace(&self.backup_path, &self.path);
+        let restored = replace_file(&self.backup_path, &self.path);
         if let Err(error) = &restored {
             tracing::warn!(file = %self.path.display(), %error, "cannot restore the last valid file");
         }
@@ -119,7 +119,7 @@ fn write_error(action: &str, path: &Path, cause: &io::Error) -> HaproxyError {
 
 /// Renames `from` to `to`. A bind-mounted file, as container engines create for single files,
 /// cannot be replaced by a rename, so its content is overwritten instead.
-fn replace(from: &Path, to: &Path) -> io::Result<()> {
+fn replace_file(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
             fs::copy(from, to)?;
@@ -143,23 +143,23 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("haproxy.cfg");
         let file = ConfigFile::new(&path);
-        let draft = file.write("one").unwrap();
+        let draft = file.write_draft("one").unwrap();
         file.install(draft).unwrap();
-        assert!(!file.restore(), "there was nothing before");
-        file.confirm();
+        assert!(!file.restore_backup(), "there was nothing before");
+        file.discard_backup();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
 
-        let draft = file.write("two").unwrap();
+        let draft = file.write_draft("two").unwrap();
         assert_eq!(file.text(), "one");
         file.install(draft).unwrap();
         assert_eq!(file.text(), "two");
-        assert!(file.restore());
+        assert!(file.restore_backup());
         assert_eq!(file.text(), "one");
 
-        let draft = file.write("three").unwrap();
+        let draft = file.write_draft("three").unwrap();
         file.install(draft).unwrap();
-        file.confirm();
-        assert!(!file.restore());
+        file.discard_backup();
+        assert!(!file.restore_backup());
         assert_eq!(file.text(), "three");
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o640);
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
@@ -172,9 +172,9 @@ mod tests {
         fs::write(&path, "one").unwrap();
         std::os::unix::fs::symlink(&path, &link).unwrap();
         let file = ConfigFile::new(&link);
-        let draft = file.write("two").unwrap();
+        let draft = file.write_draft("two").unwrap();
         file.install(draft).unwrap();
-        file.confirm();
+        file.discard_backup();
         assert_eq!(fs::read_to_string(&path).unwrap(), "two");
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
     }
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn missing_directory_is_named() {
         let file = ConfigFile::new(Path::new("/nonexistent/haproxy.cfg"));
-        let error = file.write("x").unwrap_err().to_string();
+        let error = file.write_draft("x").unwrap_err().to_string();
         let expected = "cannot write /nonexistent/.haproxy.cfg.sidecar-new";
         assert!(error.contains(expected), "{error}");
     }

@@ -19,7 +19,7 @@ use super::{
     traffic::{self, ResponseTimeSums},
 };
 use proxy::{
-    calls::{CallSample, ReadingContext},
+    calls::{CallSample, CounterReadContext},
     plane::Counters,
     traffic::Traffic,
 };
@@ -29,7 +29,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const RELOAD_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of pools (pre-allocated backends) to query one by one. HAProxy 2.6 needs 0.16 ms
 /// for one pool, and 12 ms to list all of the default 1,536, used or not.
-const POOLS_READ_SINGLY_MAX: usize = 64;
+const PER_POOL_QUERIES_MAX: usize = 64;
 /// Selects the frontends, backends and servers (types 1, 2 and 4) of all proxies.
 const SHOW_PROXY_STATS: &str = "show stat -1 7 -1";
 /// Selects all servers (type 4, ID -1) of all proxies (ID -1).
@@ -59,7 +59,7 @@ impl Counters for HaproxyCounters {
 
     fn take_calls<'a>(
         &'a self,
-        reading: ReadingContext<'a>,
+        reading: CounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallSample, String>> {
         Box::pin(async move {
             let ledger = &mut *self.ledger.lock().await;
@@ -114,7 +114,7 @@ impl HaproxyCounters {
         let table = session.send(SHOW_SERVER_STATS).await?;
         let routes = self.read_routes(&mut session, routes).await?;
         let sums = &mut *self.sums.lock().await;
-        traffic::count(&table, |proxy| Some(routes.route_for(proxy)?.0), sums, sum);
+        traffic::add_server_traffic(&table, |proxy| Some(routes.route_for(proxy)?.0), sums, sum);
         Ok(())
     }
 
@@ -130,7 +130,7 @@ impl HaproxyCounters {
         let worker = read_identity(&mut session).await?;
         let process = (worker.pid, worker.uptime);
         let routes = self.read_routes(&mut session, routes).await?;
-        let is_few = self.has_pools && routes.pools.len() <= POOLS_READ_SINGLY_MAX;
+        let is_few = self.has_pools && routes.pools.len() <= PER_POOL_QUERIES_MAX;
         let is_partial = is_few && ledger.is_same_process(process) && ledger.pools == routes.pools;
         let mut tables = Vec::new();
         if is_partial {
@@ -143,7 +143,7 @@ impl HaproxyCounters {
         let route_of = |proxy: &str| Some(routes.route_for(proxy)?.1);
         let proxies = tables
             .iter()
-            .flat_map(|table| calls::parse(table, worker.version, &route_of));
+            .flat_map(|table| calls::parse_proxy_counts(table, worker.version, &route_of));
         ledger.record_reading(process, began, proxies.collect(), is_partial);
         ledger.pools = routes.pools;
         Ok(())
@@ -162,7 +162,7 @@ mod tests {
             socket: dir.path().join("haproxy_stats.sock"),
             ..HaproxyCounters::default()
         };
-        let reading = ReadingContext {
+        let reading = CounterReadContext {
             routes: &Routes::default(),
             has_host_network: false,
         };

@@ -70,7 +70,7 @@ pub(super) enum HaproxyError {
     #[error(
         "ServicePorts {} cannot be opened: another program listens there, or the file descriptors \
          have run out",
-        named(.0)
+        format_ports(.0)
     )]
     PortsUnavailable(Vec<u16>),
     /// These ServicePorts have no pool (pre-allocated backend): all pools are in use, and their
@@ -78,7 +78,7 @@ pub(super) enum HaproxyError {
     #[error(
         "ServicePorts {} are not served: all pools of their mode are in use, and \
          SIDECAR_HAPROXY_POOLS allows no more",
-        named(.0)
+        format_ports(.0)
     )]
     PoolsExhausted(Vec<u16>),
     /// The next start or reload is not due before this time. The status stays unchanged.
@@ -94,7 +94,7 @@ impl HaproxyError {
         );
         let problem = problem.because(self);
         match self {
-            Self::Spawn(name, _) => missing_binary(problem, name),
+            Self::Spawn(name, _) => with_missing_binary_fix(problem, name),
             Self::UnsupportedVersion(..) => problem
                 .fix("install a newer HAProxy, or use classic mode")
                 .run("SIDECAR_HAPROXY_MODE=classic"),
@@ -115,7 +115,7 @@ impl HaproxyError {
     }
 
     /// Failed step, for the failure counters.
-    pub(super) fn step(&self) -> &'static str {
+    pub(super) fn failed_step(&self) -> &'static str {
         match self {
             Self::Locked(_) => "lock",
             Self::Files(..) | Self::StartFilesOutdated(_) => "files",
@@ -130,7 +130,7 @@ impl HaproxyError {
 }
 
 /// Adds the remedy for a HAProxy binary `name` that cannot be executed.
-pub fn missing_binary(problem: Problem, name: &str) -> Problem {
+pub fn with_missing_binary_fix(problem: Problem, name: &str) -> Problem {
     match name {
         "haproxy" => problem
             .fix("set SIDECAR_HAPROXY_BINARY to HAProxy's path, or install HAProxy")
@@ -141,6 +141,6 @@ pub fn missing_binary(problem: Problem, name: &str) -> Problem {
     }
 }
 
-fn named(ports: &[u16]) -> String {
+fn format_ports(ports: &[u16]) -> String {
     format_list(ports)
 }

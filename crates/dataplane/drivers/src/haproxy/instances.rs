@@ -139,7 +139,7 @@ impl TemplateCatalog {
             let harmless = sanitize_token(name);
             if catalog.services.contains_key(&harmless) {
                 for record in records {
-                    catalog.omit(record, OmissionReason::SameService(harmless.clone()));
+                    catalog.record_omission(record, OmissionReason::SameService(harmless.clone()));
                 }
             } else if let Some(service) = catalog.build_service(&records, &routed) {
                 catalog.services.insert(harmless, service);
@@ -168,7 +168,7 @@ impl TemplateCatalog {
         for record in records {
             let routed = find_routed(routed, record);
             if record.mode().is_none() {
-                self.omit(
+                self.record_omission(
                     record,
                     OmissionReason::UnknownMode(record.proxy_mode.clone()),
                 );
@@ -179,7 +179,7 @@ impl TemplateCatalog {
                     has: routed.addresses.keys().copied().collect(),
                     service_has: wanted.clone(),
                 };
-                self.omit(record, reason);
+                self.record_omission(record, reason);
                 continue;
             }
             fitting.push((record, routed));
@@ -199,7 +199,7 @@ impl TemplateCatalog {
             };
             let name = format!("{}-{}", instance.record.hostname, instance.record.id);
             if names.contains(&name) {
-                self.omit(record, OmissionReason::SameName(name));
+                self.record_omission(record, OmissionReason::SameName(name));
                 continue;
             }
             names.insert(name);
@@ -214,7 +214,7 @@ impl TemplateCatalog {
         })
     }
 
-    fn omit(&mut self, record: &Service, reason: OmissionReason) {
+    fn record_omission(&mut self, record: &Service, reason: OmissionReason) {
         self.omitted.push(OmittedInstance {
             service: record.name.clone(),
             hostname: record.hostname.clone(),
@@ -241,12 +241,12 @@ fn routed_instances(routes: &Routes) -> RoutedInstances<'_> {
 }
 
 fn find_routed<'r>(routed: &'r RoutedInstances<'r>, record: &'r Service) -> &'r RoutedInstance {
-    static NONE: RoutedInstance = RoutedInstance {
+    static UNROUTED_INSTANCE: RoutedInstance = RoutedInstance {
         addresses: BTreeMap::new(),
         weight: None,
     };
     let instance = (record.hostname.as_str(), record.id.as_str());
-    routed.get(&instance).unwrap_or(&NONE)
+    routed.get(&instance).unwrap_or(&UNROUTED_INSTANCE)
 }
 
 /// Returns the record with each text field sanitized, so that it stays a single token anywhere in a

@@ -45,11 +45,11 @@ use std::{
 };
 
 pub use self::{
-    error::missing_binary,
+    error::with_missing_binary_fix,
     plane::HaproxyPlane,
     settings::{HaproxyConfig, HaproxyMode, HaproxyPools},
 };
-use proxy::is_listener;
+use proxy::is_own_listener;
 pub use proxy::plane::status::haproxy::{HaproxyStatus, State};
 use routes::{Endpoint, Routes};
 
@@ -61,7 +61,7 @@ fn without_self_loops(routes: &Routes, bind: IpAddr) -> Routes {
     let mut usable = routes.clone();
     for (port, route) in &routes.by_port {
         let is_other =
-            |endpoint: &Endpoint| !is_listener(SocketAddr::new(bind, *port), endpoint.address);
+            |endpoint: &Endpoint| !is_own_listener(SocketAddr::new(bind, *port), endpoint.address);
         if !route.needs_builtin() && route.instances().all(is_other) {
             continue;
         }

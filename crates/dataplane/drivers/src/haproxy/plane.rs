@@ -13,22 +13,22 @@ use super::{
     error::HaproxyError,
     process::HaproxyProcess,
     reconciliation::{HaproxyContext, ReconcileScope},
-    runtime::{RuntimeMode, needed_by_containers},
+    runtime::{RuntimeMode, ports_needed_by_containers},
     signals, syslog,
 };
 use proxy::plane::{
-    Counters, NextCheck, Plane, PlaneDetail, Planes, Report, Schedule, ServedRoutes,
+    CheckSchedule, Counters, NextCheck, Plane, PlaneDetail, PlaneRunner, Report, ServedRoutes,
 };
 use sys::backoff::Backoff;
 
 /// Interval between searches for a syslog receiver.
-const SYSLOG_INTERVAL: Duration = Duration::from_secs(5);
+const SYSLOG_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum backoff before a failed step of classic mode is retried. Each attempt runs commands.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Time for HAProxy's connections to drain when its container stops, the same as for the built-in
 /// proxy.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The HAProxy data plane.
 #[derive(Debug)]
@@ -50,7 +50,12 @@ enum Mode {
 impl HaproxyPlane {
     /// Creates the data plane for the address `bind`. The `reserved` ports are those of this
     /// process itself.
-    pub fn new(config: HaproxyConfig, bind: IpAddr, reserved: Vec<u16>, planes: &Planes) -> Self {
+    pub fn new(
+        config: HaproxyConfig,
+        bind: IpAddr,
+        reserved: Vec<u16>,
+        planes: &PlaneRunner,
+    ) -> Self {
         let process = HaproxyProcess::new(config);
         let config = &process.config;
         let mut tasks = JoinSet::new();
@@ -64,7 +69,9 @@ impl HaproxyPlane {
                 let mode = RuntimeMode::new(config, bind, reserved);
                 sys::task::spawn_in(
                     &mut tasks,
-                    mode.ports.clone().release(bind, planes.views_rx.clone()),
+                    mode.ports
+                        .clone()
+                        .release_to_containers(bind, planes.views_rx.clone()),
                 );
                 ("runtime", Mode::Runtime(Box::new(mode)))
             }
@@ -74,7 +81,7 @@ impl HaproxyPlane {
             ..HaproxyStatus::default()
         };
         let mut missing_capability = Reporter::default();
-        missing_capability.set(signals::missing_capability(config));
+        missing_capability.set(signals::missing_kill_capability_warning(config));
         let counters = Arc::new(HaproxyCounters::new(config));
         Self {
             haproxy: HaproxyContext {
@@ -96,7 +103,7 @@ impl HaproxyPlane {
     async fn reconcile(&mut self, mut scope: ReconcileScope) -> NextCheck {
         let (view, haproxy) = (self.view.as_ref()?, &mut self.haproxy);
         if self.syslog_due <= Instant::now() {
-            self.syslog_due = Instant::now() + SYSLOG_INTERVAL;
+            self.syslog_due = Instant::now() + SYSLOG_CHECK_INTERVAL;
             let search = sys::task::spawn_blocking(syslog::has_receiver);
             let has_syslog = search.await.unwrap_or(true);
             if std::mem::replace(&mut haproxy.has_syslog, has_syslog) != has_syslog {
@@ -114,7 +121,7 @@ impl HaproxyPlane {
             Err(_) => State::Failed,
         };
         if let Err(error) = &outcome {
-            *status.failures.entry(error.step()).or_default() += 1;
+            *status.failures.entry(error.failed_step()).or_default() += 1;
         }
         status.problem = outcome.err().map(|error| error.problem());
         status.trouble = status.problem.as_ref().map(|problem| problem.cause.clone());
@@ -130,7 +137,9 @@ impl Plane for HaproxyPlane {
             _ if !Arc::ptr_eq(&old.routes, &view.routes) => false,
             // Templates also use the catalog records, so any change to those counts.
             Mode::Classic(_) => old.catalog.changes == view.catalog.changes,
-            Mode::Runtime(_) => needed_by_containers(&old) == needed_by_containers(view),
+            Mode::Runtime(_) => {
+                ports_needed_by_containers(&old) == ports_needed_by_containers(view)
+            }
         };
         if self.view.replace(view.clone()).is_some_and(is_same) {
             return None;
@@ -138,11 +147,11 @@ impl Plane for HaproxyPlane {
         self.reconcile(ReconcileScope::Change).await
     }
 
-    async fn check(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheck {
         self.reconcile(ReconcileScope::Whole).await
     }
 
-    async fn end(self, leaving: bool) {
+    async fn shut_down(self, leaving: bool) {
         let process = &self.haproxy.process;
         // If the agent is PID 1 of a container, its exit kills HAProxy, so drain first. Under a
         // supervisor, HAProxy outlives the agent as on a host. A configured command may have
@@ -158,7 +167,7 @@ impl Plane for HaproxyPlane {
         }
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         while is_last_chance && !process.pids().is_empty() && Instant::now() < deadline {
-            tokio::time::sleep(DRAIN_INTERVAL).await;
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
@@ -174,8 +183,8 @@ impl Plane for HaproxyPlane {
         Some(self.haproxy.counters.clone())
     }
 
-    fn schedule(&self) -> Schedule {
-        let mut schedule = Schedule::default();
+    fn schedule(&self) -> CheckSchedule {
+        let mut schedule = CheckSchedule::default();
         if let Mode::Classic(_) = self.mode {
             schedule.retries = Backoff::new(schedule.interval, RETRY_BACKOFF_MAX);
             // In classic mode HAProxy keeps running without an agent, so do not remove this host's

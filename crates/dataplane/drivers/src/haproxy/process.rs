@@ -13,7 +13,7 @@ use sys::subprocess::reaper::ProcessReaper;
 use super::{HaproxyConfig, HaproxyMode, error::HaproxyError, signals::UnsignallableWorkers};
 
 /// Configuration file of runtime mode, in its directory.
-pub(crate) const RUNTIME_FILE: &str = "current/haproxy.cfg";
+pub(crate) const RUNTIME_CONFIG_FILE: &str = "current/haproxy.cfg";
 /// Maximum length of a pid file, in bytes.
 const PID_FILE_BYTES_MAX: u64 = 64 * 1024;
 
@@ -29,7 +29,7 @@ impl HaproxyProcess {
         if config.mode == HaproxyMode::Runtime {
             // Make the path absolute, as HAProxy has a different working directory.
             config.dir = std::path::absolute(&config.dir).unwrap_or(config.dir);
-            config.config_file = RUNTIME_FILE.into();
+            config.config_file = RUNTIME_CONFIG_FILE.into();
             config.pid_file = config.dir.join("haproxy.pid");
             (config.reload_command, config.verify_command) = (None, None);
         }
@@ -48,7 +48,10 @@ impl HaproxyProcess {
         let mut pids = read_pids(&self.config.pid_file);
         pids.retain(|pid| {
             let arguments = command_line_of(*pid);
-            let (is_ours, has_exited) = (self.is_ours(*pid, &arguments), arguments.is_empty());
+            let (is_ours, has_exited) = (
+                self.is_managed_haproxy(*pid, &arguments),
+                arguments.is_empty(),
+            );
             if is_ours || has_exited {
                 // PID 1 of a container inherits every HAProxy and has to reap it. A daemon leads a
                 // group with its workers.
@@ -66,7 +69,7 @@ impl HaproxyProcess {
         (cfg!(target_os = "linux") && is_known).then(|| !self.pids().is_empty())
     }
 
-    fn is_ours(&self, pid: Pid, arguments: &[String]) -> bool {
+    fn is_managed_haproxy(&self, pid: Pid, arguments: &[String]) -> bool {
         let config = &self.config;
         if config.mode == HaproxyMode::Runtime {
             return option_path(arguments, "-C") == Some(&config.dir);
@@ -78,7 +81,7 @@ impl HaproxyProcess {
 
     /// Verifies `file`. A configured command that does not name the configuration file runs
     /// unchanged.
-    pub(super) async fn verify(&self, file: &Path) -> Result<(), HaproxyError> {
+    pub(super) async fn verify_config(&self, file: &Path) -> Result<(), HaproxyError> {
         match &self.config.verify_command {
             Some(command) => {
                 let command = self

@@ -31,9 +31,9 @@ fn warn_of_failure(pid: Pid, error: &io::Error) {
 }
 
 /// Returns a warning if a HAProxy that this process starts cannot signal its workers.
-pub(super) fn missing_capability(config: &HaproxyConfig) -> Option<Problem> {
+pub(super) fn missing_kill_capability_warning(config: &HaproxyConfig) -> Option<Problem> {
     let changes_user = config.reload_command.is_none() && !["", "root"].contains(&&*config.user);
-    (changes_user && system::is_root_without_kill()).then(|| {
+    (changes_user && system::is_root_without_cap_kill()).then(|| {
         Problem::warning("haproxy", "HAProxy cannot stop its own workers")
             .because("it lacks the capability KILL, so sidecar stops the old ones after each reload")
             .fix("add KILL to cap_add of this container, or CAP_KILL to CapabilityBoundingSet of this service")
@@ -54,8 +54,8 @@ struct Worker {
 impl UnsignallableWorkers {
     /// Finds such workers among `pids` and their children.
     pub(super) fn find(pids: &[Pid]) -> Self {
-        Self(match system::is_root_without_kill() {
-            true => system::workers(pids),
+        Self(match system::is_root_without_cap_kill() {
+            true => system::non_root_workers(pids),
             false => Vec::new(),
         })
     }
@@ -63,7 +63,7 @@ impl UnsignallableWorkers {
     /// Makes the workers close their ports and exit after their last connection.
     pub(super) fn soft_stop(self) {
         for worker in self.0 {
-            if let Err(error) = system::finish_as_its_user(&worker) {
+            if let Err(error) = system::soft_stop_as_worker_user(&worker) {
                 warn_of_failure(worker.pid, &error);
             }
         }
@@ -82,13 +82,13 @@ mod system {
 
     use super::Worker;
 
-    pub(super) fn is_root_without_kill() -> bool {
+    pub(super) fn is_root_without_cap_kill() -> bool {
         geteuid().is_root()
             && capabilities(None).is_ok_and(|sets| !sets.effective.contains(CapabilitySet::KILL))
     }
 
     /// Returns those of the processes and their children that do not belong to root.
-    pub(super) fn workers(pids: &[Pid]) -> Vec<Worker> {
+    pub(super) fn non_root_workers(pids: &[Pid]) -> Vec<Worker> {
         let worker = |number: u32| {
             let status = fs::read_to_string(format!("/proc/{number}/status")).ok()?;
             let first_number = |name: &str| {
@@ -101,10 +101,10 @@ mod system {
                 Pid::from_raw(parent.cast_signed()).is_some_and(|pid| pids.contains(&pid));
             ((is_child || pids.contains(&pid)) && user != 0).then_some(Worker { pid, user })
         };
-        net::port_owner::processes().filter_map(worker).collect()
+        net::port_owner::process_ids().filter_map(worker).collect()
     }
 
-    pub(super) fn finish_as_its_user(worker: &Worker) -> io::Result<()> {
+    pub(super) fn soft_stop_as_worker_user(worker: &Worker) -> io::Result<()> {
         let (pid, user) = (worker.pid, Uid::from_raw(worker.user));
         // In the kernel, each thread has its own user IDs. Changing the real UID suffices, and
         // grants no access to files.

@@ -16,10 +16,10 @@ use gotemplate::{Functions, Parameter, Record, Template, Value};
 use problem::shell_quote;
 
 use super::{capacity::Capacity, instances::TemplateCatalog};
-use catalog::template_context::{Instance, TYPE_NAME, time};
+use catalog::template_context::{GO_TYPE_NAME, TemplateInstance, timestamp_to_value};
 
 /// Default template.
-pub(super) const BUILT_IN: &str = include_str!("default.cfg.tmpl");
+pub(super) const BUILT_IN_TEMPLATE: &str = include_str!("default.cfg.tmpl");
 
 /// Template data that does not come from the cluster.
 #[derive(Debug, Clone)]
@@ -53,17 +53,17 @@ pub(super) fn render(
     settings: &TemplateSettings<'_>,
     now: Timestamp,
 ) -> Result<String, String> {
-    let functions = functions(catalog, settings, now);
+    let functions = template_functions(catalog, settings, now);
     let template = Template::parse(name, source, &functions.names());
     let template = template.map_err(|error| format!("parse: {error}"))?;
-    let rendered = template.execute(&data(catalog, settings), &functions);
+    let rendered = template.execute(&template_data(catalog, settings), &functions);
     rendered.map_err(|error| format!("execute: {error}"))
 }
 
-fn data(catalog: &TemplateCatalog, settings: &TemplateSettings<'_>) -> Value {
+fn template_data(catalog: &TemplateCatalog, settings: &TemplateSettings<'_>) -> Value {
     let services = catalog.services.iter().map(|(name, service)| {
         let records = service.instances.iter().map(|instance| &instance.record);
-        let records = records.map(|record| Value::object(Instance::new(record)));
+        let records = records.map(|record| Value::object(TemplateInstance::new(record)));
         (name.as_str(), Value::list(records))
     });
     Value::object(Record::new(
@@ -76,7 +76,7 @@ fn data(catalog: &TemplateCatalog, settings: &TemplateSettings<'_>) -> Value {
     ))
 }
 
-fn functions<'a>(
+fn template_functions<'a>(
     catalog: &'a TemplateCatalog,
     settings: &'a TemplateSettings<'a>,
     now: Timestamp,
@@ -86,11 +86,11 @@ fn functions<'a>(
         catalog.services.get(name)
     };
     let places = Rc::new(InstanceAddresses::from_catalog(catalog));
-    let of_instance = [Parameter::String, Parameter::Object(TYPE_NAME)];
+    let of_instance = [Parameter::String, Parameter::Object(GO_TYPE_NAME)];
     // HAProxy reads single quotes as a shell does.
     let socket = shell_quote(&settings.stats_socket.to_string_lossy());
     Functions::new()
-        .with("now", &[], move |_| Ok(time(now)))
+        .with("now", &[], move |_| Ok(timestamp_to_value(now)))
         .with("bindIP", &[], |_| Ok(settings.bind.to_string().into()))
         .with("statsSocket", &[], move |_| Ok(socket.as_str().into()))
         .with("maxConnections", &[], |_| {
@@ -132,10 +132,10 @@ fn functions<'a>(
             }
         })
         .with("ipFor", &of_instance, move |arguments| {
-            if service_port(arguments).is_none() {
+            if parse_service_port(arguments).is_none() {
                 return Ok("-1".into());
             }
-            let Some(instance) = arguments[1].downcast::<Instance>() else {
+            let Some(instance) = arguments[1].downcast::<TemplateInstance>() else {
                 return Ok("-1".into());
             };
             let hostname = instance.service().hostname.as_str();
@@ -148,18 +148,22 @@ fn functions<'a>(
                 _ => hostname.into(),
             })
         })
-        .with("weightOf", &[Parameter::Object(TYPE_NAME)], |arguments| {
-            let instance = arguments[0].downcast::<Instance>();
-            let weight = instance.map(|instance| instance.service().weight());
-            Ok(weight.unwrap_or(catalog::DEFAULT_WEIGHT).to_string().into())
-        })
+        .with(
+            "weightOf",
+            &[Parameter::Object(GO_TYPE_NAME)],
+            |arguments| {
+                let instance = arguments[0].downcast::<TemplateInstance>();
+                let weight = instance.map(|instance| instance.service().weight());
+                Ok(weight.unwrap_or(catalog::DEFAULT_WEIGHT).to_string().into())
+            },
+        )
         .with("sanitizeName", &[Parameter::String], |arguments| {
             Ok(sanitize_name(arguments[0].as_str().unwrap_or_default()).into())
         })
 }
 
 /// Parses a number as Go's `ParseInt` does.
-fn service_port(arguments: &[Value]) -> Option<i64> {
+fn parse_service_port(arguments: &[Value]) -> Option<i64> {
     arguments[0].as_str()?.parse().ok()
 }
 
@@ -181,8 +185,9 @@ impl<'a> InstanceAddresses<'a> {
     /// Returns the address of an instance for a ServicePort: the address in the port's route, or,
     /// for an instance that is in no route, that of its first matching port.
     fn find(&self, arguments: &[Value]) -> (Option<IpAddr>, Option<u16>) {
-        let wanted = service_port(arguments).and_then(|port| u16::try_from(port).ok());
-        let (Some(wanted), Some(instance)) = (wanted, arguments[1].downcast::<Instance>()) else {
+        let wanted = parse_service_port(arguments).and_then(|port| u16::try_from(port).ok());
+        let (Some(wanted), Some(instance)) = (wanted, arguments[1].downcast::<TemplateInstance>())
+        else {
             return (None, None);
         };
         let record = instance.service();

@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{HaproxyConfig, HaproxyMode, HaproxyPlane, HaproxyPools};
-use proxy::plane::Planes;
+use proxy::plane::PlaneRunner;
 
 /// Creates the executable `haproxy` in a directory.
 ///
@@ -55,7 +55,7 @@ pub(super) fn runtime_config(dir: &Path, binary: &str) -> HaproxyConfig {
 
 pub(super) fn plane(config: &HaproxyConfig) -> HaproxyPlane {
     let (_, views_rx) = tokio::sync::watch::channel(Arc::new(routes::View::empty("here", "lab")));
-    let planes = Planes::new(views_rx, tokio_util::sync::CancellationToken::new());
+    let planes = PlaneRunner::new(views_rx, tokio_util::sync::CancellationToken::new());
     let bind = [192, 168, 168, 168].into();
     HaproxyPlane::new(config.clone(), bind, Vec::new(), &planes)
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::stat::StatTable;
 use proxy::{
-    calls::increase,
+    calls::counter_increase,
     traffic::{EndpointTraffic, Traffic},
 };
 
@@ -13,7 +13,7 @@ use proxy::{
 pub(super) type ResponseTimeSums = HashMap<String, (u64, f64)>;
 
 /// Adds the servers in HAProxy's CSV table that have an address and a ServicePort.
-pub(super) fn count(
+pub(super) fn add_server_traffic(
     table: &str,
     port_of: impl Fn(&str) -> Option<u16>,
     sums: &mut ResponseTimeSums,
@@ -28,7 +28,7 @@ pub(super) fn count(
         let (total, is_http) = (number("stot"), field("mode") == "http");
         let server = format!("{}/{}", field("pxname"), field("svname"));
         let (counted, mut sum_ms) = earlier.get(&server).copied().unwrap_or_default();
-        sum_ms += increase(total, counted) as f64 * number("rtime") as f64;
+        sum_ms += counter_increase(total, counted) as f64 * number("rtime") as f64;
         sums.insert(server, (total, sum_ms));
         let endpoint = EndpointTraffic {
             address,
@@ -39,7 +39,9 @@ pub(super) fn count(
             sum_ms: is_http.then_some(sum_ms),
             avoided: field("status").starts_with("DOWN"),
         };
-        traffic.port(port).add(endpoint, !is_http);
+        traffic
+            .port_entry(port)
+            .add_endpoint_and_total(endpoint, !is_http);
     }
 }
 
@@ -60,7 +62,7 @@ stats,here,0,9,0,0,UP,0,http,,
     #[test]
     fn servers_are_counted_for_their_service_port() {
         let mut traffic = Traffic::default();
-        count(
+        add_server_traffic(
             TABLE,
             port_from_name,
             &mut ResponseTimeSums::new(),
@@ -88,7 +90,7 @@ stats,here,0,9,0,0,UP,0,http,,
                 "# pxname,stot,rtime,mode,addr\nweb-8080,{sessions},{mean_ms},http,10.0.0.1:80"
             );
             let mut traffic = Traffic::default();
-            count(&table, port_from_name, &mut sums, &mut traffic);
+            add_server_traffic(&table, port_from_name, &mut sums, &mut traffic);
             traffic.ports[&8080].sum_ms
         };
         assert_eq!(read(10, 5.0), Some(50.0));

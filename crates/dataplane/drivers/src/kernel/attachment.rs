@@ -22,7 +22,7 @@ use aya::{
     programs::{CgroupAttachMode, CgroupSockAddr, Program, links::FdLink},
 };
 use problem::Problem;
-use proxy::bpf::{KernelError, ip_bytes, locked_memory_kib, raise_locked_memory};
+use proxy::bpf::{KernelError, ip_bytes, memlock_limit_kib, raise_memlock_limit};
 use rustix::{
     fs::{Access, access, statfs},
     io::Errno,
@@ -33,13 +33,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     Settings, eligibility, masquerade,
-    tables::{MAPS, SOCKETS},
+    tables::{MAP_CAPACITIES, SOCKETS_MAP},
 };
 
 /// Built from `program.c` by `crates/dataplane/proxy/build-bpf`.
-const OBJECT: &[u8] = aya::include_bytes_aligned!("program.o");
+const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!("program.o");
 /// Names of the programs in `program.c`. Each is attached where its section says.
-const PROGRAMS: [&str; 9] = [
+const PROGRAM_NAMES: [&str; 9] = [
     "connect4",
     "connect6",
     "sendmsg4",
@@ -52,18 +52,18 @@ const PROGRAMS: [&str; 9] = [
 ];
 /// Locked memory limit needed for full-size maps, which take 25 MiB, and twice that during an
 /// upgrade.
-const FULL_MAPS_KIB: u64 = 64 * 1024;
+const FULL_MAPS_MEMLOCK_KIB: u64 = 64 * 1024;
 /// With a lower locked memory limit the maps shrink by this factor, so that two versions fit into 8
 /// MiB.
 const SMALL_MAPS_DIVISOR: u32 = 8;
-const BPF_FILE_SYSTEM: &str = "/sys/fs/bpf";
+const BPF_FS_PATH: &str = "/sys/fs/bpf";
 /// `BPF_FS_MAGIC` and `CGROUP2_SUPER_MAGIC` of `linux/magic.h`.
 const BPF_FS_MAGIC: u32 = 0xcafe_4a11;
 const CGROUP2_SUPER_MAGIC: u32 = 0x6367_7270;
 
 /// One version of the BPF programs, attached to a cgroup and pinned.
 #[derive(Debug)]
-pub(super) struct Attachment {
+pub(super) struct BpfAttachment {
     /// Directory of this version.
     pub(super) directory: PathBuf,
     /// BPF map with the rewritten addresses of each socket. It stays usable after the programs have
@@ -73,7 +73,7 @@ pub(super) struct Attachment {
     group: (PathBuf, u64),
 }
 
-impl Attachment {
+impl BpfAttachment {
     /// Attaches the programs, unless an earlier agent already has. `sockets` is the socket map to
     /// reuse from an attachment that was removed externally.
     pub(super) fn new(settings: &Settings, sockets: Option<&MapData>) -> Result<Self, KernelError> {
@@ -82,17 +82,17 @@ impl Attachment {
         let id = group.metadata()?.ino();
         mount_bpffs_if_missing()?;
         check_write_access()?;
-        let version = [OBJECT, &ip_bytes(settings.bind), &id.to_ne_bytes()].concat();
+        let version = [BPF_OBJECT, &ip_bytes(settings.bind), &id.to_ne_bytes()].concat();
         let version = format!("{:016x}", xxh3_64(&version));
         let directory = base_directory(settings.gossip_port)?.join(version);
-        if !is_complete(&directory) {
+        if !has_all_pins(&directory) {
             let earlier = version_directories(&directory)
-                .find_map(|other| MapData::from_pin(other.join(SOCKETS)).ok());
+                .find_map(|other| MapData::from_pin(other.join(SOCKETS_MAP)).ok());
             // Remove any leftovers from an interrupted start.
             remove_directory(&directory)?;
             fs::create_dir_all(&directory).map_err(KernelError::from_bpffs_error)?;
             if let Some(sockets) = sockets.or(earlier.as_ref()) {
-                sockets.pin(directory.join(SOCKETS))?;
+                sockets.pin(directory.join(SOCKETS_MAP))?;
             }
             attach(&directory, &group, settings.bind).inspect_err(|_| {
                 // Ignore a cleanup failure, since the loader's error is more useful.
@@ -100,7 +100,7 @@ impl Attachment {
             })?;
         }
         Ok(Self {
-            sockets: Arc::new(MapData::from_pin(directory.join(SOCKETS))?),
+            sockets: Arc::new(MapData::from_pin(directory.join(SOCKETS_MAP))?),
             directory,
             group: (path, id),
         })
@@ -110,7 +110,7 @@ impl Attachment {
     /// cgroup.
     pub(super) fn is_intact(&self) -> bool {
         let (path, id) = &self.group;
-        is_complete(&self.directory) && fs::metadata(path).is_ok_and(|group| group.ino() == *id)
+        has_all_pins(&self.directory) && fs::metadata(path).is_ok_and(|group| group.ino() == *id)
     }
 
     /// Detaches the programs of other versions.
@@ -130,10 +130,10 @@ impl Attachment {
 pub fn check_requirements(settings: &Settings) -> Result<(), KernelError> {
     target_cgroup(settings)?;
     // If the BPF file system is not mounted, the agent will mount it, so there is nothing to check.
-    if has_filesystem_type(Path::new(BPF_FILE_SYSTEM), BPF_FS_MAGIC) {
+    if has_filesystem_type(Path::new(BPF_FS_PATH), BPF_FS_MAGIC) {
         check_write_access()?;
     }
-    load(settings.bind, None).map(drop)
+    load_programs(settings.bind, None).map(drop)
 }
 
 /// Detaches the programs of all versions, and logs a failure.
@@ -174,14 +174,14 @@ pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
 /// Returns a warning if an earlier agent seems to have left programs that this process cannot see,
 /// as in a container without the host's BPF file system.
 pub fn hidden_programs_warning(gossip_port: u16) -> Option<Problem> {
-    if has_filesystem_type(Path::new(BPF_FILE_SYSTEM), BPF_FS_MAGIC)
-        || !masquerade::exists(gossip_port)
+    if has_filesystem_type(Path::new(BPF_FS_PATH), BPF_FS_MAGIC)
+        || !masquerade::table_exists(gossip_port)
     {
         return None;
     }
     let (directory, table) = (
         base_directory(gossip_port).ok()?,
-        masquerade::name(gossip_port),
+        masquerade::masquerade_table_name(gossip_port),
     );
     let problem = Problem::warning(
         "kernel",
@@ -189,7 +189,7 @@ pub fn hidden_programs_warning(gossip_port: u16) -> Option<Problem> {
     );
     let cause = format!(
         "an agent with SIDECAR_PROXY=kernel exited without removing its nftables table, and this one has no access to \
-         {BPF_FILE_SYSTEM}"
+         {BPF_FS_PATH}"
     );
     let command = format!(
         "sudo rm -rf {} && sudo nft delete table inet {table}",
@@ -206,11 +206,13 @@ pub fn hidden_programs_warning(gossip_port: u16) -> Option<Problem> {
 /// Whether this process could detach BPF programs. The BPF file system is read-only for many
 /// services.
 pub fn can_detach() -> bool {
-    access(BPF_FILE_SYSTEM, Access::WRITE_OK) != Err(Errno::ROFS)
+    access(BPF_FS_PATH, Access::WRITE_OK) != Err(Errno::ROFS)
 }
 
-fn is_complete(directory: &Path) -> bool {
-    let mut names = PROGRAMS.into_iter().chain(MAPS.map(|(name, _)| name));
+fn has_all_pins(directory: &Path) -> bool {
+    let mut names = PROGRAM_NAMES
+        .into_iter()
+        .chain(MAP_CAPACITIES.map(|(name, _)| name));
     names.all(|name| directory.join(name).exists())
 }
 
@@ -222,7 +224,7 @@ fn version_directories(directory: &Path) -> impl Iterator<Item = PathBuf> + use<
 }
 
 fn attach(directory: &Path, group: &File, bind: IpAddr) -> Result<(), KernelError> {
-    for (name, program) in load(bind, Some(directory))?.programs_mut() {
+    for (name, program) in load_programs(bind, Some(directory))?.programs_mut() {
         // `Single` just means no flags here: BPF links always attach alongside other programs.
         let mode = CgroupAttachMode::Single;
         let link = if let Program::CgroupSock(program) = program {
@@ -239,14 +241,14 @@ fn attach(directory: &Path, group: &File, bind: IpAddr) -> Result<(), KernelErro
 }
 
 /// Loads programs and maps, and pins the maps in `directory`. A map that is already there is used.
-fn load(bind: IpAddr, directory: Option<&Path>) -> Result<Ebpf, KernelError> {
-    raise_locked_memory();
-    let is_small = locked_memory_kib().is_some_and(|limit| limit < FULL_MAPS_KIB);
+fn load_programs(bind: IpAddr, directory: Option<&Path>) -> Result<Ebpf, KernelError> {
+    raise_memlock_limit();
+    let is_small = memlock_limit_kib().is_some_and(|limit| limit < FULL_MAPS_MEMLOCK_KIB);
     let divisor = if is_small { SMALL_MAPS_DIVISOR } else { 1 };
     let ip = ip_bytes(bind);
     let mut loader = EbpfLoader::new();
     loader.override_global("bind_ip", &ip, true);
-    for (map, size) in MAPS {
+    for (map, size) in MAP_CAPACITIES {
         if let Some(directory) = directory {
             loader.map_pin_path(map, directory.join(map));
         }
@@ -254,7 +256,7 @@ fn load(bind: IpAddr, directory: Option<&Path>) -> Result<Ebpf, KernelError> {
             loader.map_max_entries(map, size / divisor);
         }
     }
-    let mut object = loader.load(OBJECT)?;
+    let mut object = loader.load(BPF_OBJECT)?;
     for (_, program) in object.programs_mut() {
         match program {
             Program::CgroupSock(program) => program.load()?,
@@ -277,12 +279,12 @@ fn base_directory(gossip_port: u16) -> io::Result<PathBuf> {
     // The link's target looks like `net:[4026531840]`.
     let namespace = namespace.to_string_lossy();
     let number: String = namespace.chars().filter(char::is_ascii_digit).collect();
-    Ok(Path::new(BPF_FILE_SYSTEM).join(format!("sidecar-{number}-{gossip_port}")))
+    Ok(Path::new(BPF_FS_PATH).join(format!("sidecar-{number}-{gossip_port}")))
 }
 
 /// Mounts the BPF file system where the service manager has not done that.
 fn mount_bpffs_if_missing() -> Result<(), KernelError> {
-    let path = Path::new(BPF_FILE_SYSTEM);
+    let path = Path::new(BPF_FS_PATH);
     if has_filesystem_type(path, BPF_FS_MAGIC) {
         return Ok(());
     }
@@ -293,7 +295,7 @@ fn mount_bpffs_if_missing() -> Result<(), KernelError> {
 
 /// Tests write access by creating and removing a directory, because access(2) ignores AppArmor.
 fn check_write_access() -> Result<(), KernelError> {
-    let path = format!("{BPF_FILE_SYSTEM}/sidecar-test-{}", rand::random::<u32>());
+    let path = format!("{BPF_FS_PATH}/sidecar-test-{}", rand::random::<u32>());
     let tested = fs::create_dir(&path).and_then(|()| fs::remove_dir(&path));
     tested.map_err(KernelError::from_bpffs_error)
 }

@@ -13,7 +13,7 @@ use tracing::debug;
 
 use super::{
     KernelEndpoint, KernelPort, Settings,
-    attachment::Attachment,
+    attachment::BpfAttachment,
     calls::CallCounters,
     closing,
     eligibility::{self, IneligibleReason},
@@ -33,7 +33,7 @@ use routes::{PortKey, Route, Routes, View};
 #[derive(Debug)]
 pub(super) struct Balancer {
     settings: Settings,
-    pub(super) attachment: Attachment,
+    pub(super) attachment: BpfAttachment,
     pub(super) tables: BpfMaps,
     pub(super) calls: Arc<CallCounters>,
     pub(super) removed_endpoints: RemovedEndpoints,
@@ -68,7 +68,7 @@ impl Balancer {
         sockets: Option<&MapData>,
         view: &View,
     ) -> Result<Self, KernelError> {
-        let attachment = Attachment::new(&settings, sockets)?;
+        let attachment = BpfAttachment::new(&settings, sockets)?;
         let tables = BpfMaps::open(&attachment.directory)?;
         let mut endpoints = closing::connected_endpoints(&attachment.sockets);
         endpoints.extend(tables.endpoints());
@@ -76,7 +76,7 @@ impl Balancer {
         // a route.
         let mut removed_endpoints = RemovedEndpoints::default();
         removed_endpoints.record_local_addresses(&view.host);
-        removed_endpoints.adopt(endpoints, &view.catalog, Instant::now());
+        removed_endpoints.adopt_from_previous_agent(endpoints, &view.catalog, Instant::now());
         Ok(Self {
             calls: Arc::new(CallCounters::open(&attachment.directory)?),
             masquerade: Masquerade::new(settings.bind, settings.gossip_port),
@@ -110,18 +110,18 @@ impl Balancer {
             let unlistened = self.endpoints_without_acceptor(protocol, &ports);
             for port in ports {
                 let service = self.evaluate_port(port, &unlistened, &snapshot.hostname);
-                self.replace(port, service);
+                self.replace_service(port, service);
             }
         }
         if !self.pending.is_empty() {
             self.update_masquerade();
         }
-        let (mut changes, mut outcome) = (0, self.tables.expire(Instant::now()));
+        let (mut changes, mut outcome) = (0, self.tables.remove_expired_slots(Instant::now()));
         for port in std::mem::take(&mut self.pending) {
             let service = self.services.get(&port);
             let order = service.map_or(&[][..], |service| &service.schedule.order);
             let is_host_only = service.is_some_and(|service| service.is_host_only);
-            match self.tables.set(port, order, is_host_only) {
+            match self.tables.set_service(port, order, is_host_only) {
                 Ok(changed) => changes += u64::from(changed),
                 Err(error) => {
                     self.pending.insert(port);
@@ -133,7 +133,7 @@ impl Balancer {
     }
 
     /// Rechecks the host's state: its addresses, its listening processes and nf_tables.
-    pub(super) fn check(&mut self) {
+    pub(super) fn recheck_host(&mut self) {
         if let Some(own) = own_addresses() {
             self.local_addresses = own;
         }
@@ -145,7 +145,7 @@ impl Balancer {
     }
 
     /// TCP services that the built-in proxy serves, with the reason.
-    pub(super) fn ineligible(&self) -> BTreeMap<u16, String> {
+    pub(super) fn ineligible_ports(&self) -> BTreeMap<u16, String> {
         let ineligible = self.ineligible.iter();
         let tcp = ineligible.filter(|((protocol, _), _)| *protocol == Protocol::Tcp);
         tcp.map(|((_, port), reason)| (*port, reason.to_string()))
@@ -153,14 +153,14 @@ impl Balancer {
     }
 
     /// Returns the status of each ServicePort, with connection counts per endpoint.
-    pub(super) fn ports(&self, protocol: Protocol) -> BTreeMap<u16, KernelPort> {
+    pub(super) fn port_statuses(&self, protocol: Protocol) -> BTreeMap<u16, KernelPort> {
         let services = self.services.iter().filter(|(port, _)| port.0 == protocol);
         let ports = services.map(|(port, service)| {
             let weights = service.schedule.weights.iter();
             let endpoints = weights.map(|(&address, &turns)| KernelEndpoint {
                 address,
                 turns,
-                connections: self.tables.connections(*port, address),
+                connections: self.tables.connection_count(*port, address),
                 packets: None,
                 bytes: None,
             });
@@ -234,7 +234,7 @@ impl Balancer {
     }
 
     /// Replaces the service of a port, and records the endpoints that leave it.
-    fn replace(&mut self, port: PortKey, service: Option<KernelService>) {
+    fn replace_service(&mut self, port: PortKey, service: Option<KernelService>) {
         if let Some(before) = self.services.remove(&port) {
             let endpoints = before.route.endpoints.iter();
             for endpoint in endpoints.filter(|endpoint| before.schedule.contains(endpoint.address))
@@ -258,7 +258,7 @@ impl Balancer {
     fn update_masquerade(&mut self) {
         let services = self.services.values();
         let serving = services.flat_map(|service| service.schedule.addresses());
-        let endpoints = serving.chain(self.removed_endpoints.lingering());
+        let endpoints = serving.chain(self.removed_endpoints.lingering_addresses());
         let remote = endpoints.filter(|address| !self.local_addresses.contains(&address.ip()));
         self.masquerade.update(remote);
     }

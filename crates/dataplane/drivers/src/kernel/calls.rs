@@ -17,13 +17,13 @@ use futures_util::future::BoxFuture;
 use routes::{PortKey, Routes};
 
 use super::tables::{
-    BpfMap, CALLS, ENDPOINTS, EndpointKey, OVERFLOW_CALLS, decode_endpoint, decode_service_key,
-    open,
+    BpfMap, CALLS_MAP, ENDPOINTS_MAP, EndpointKey, OVERFLOW_CALLS_MAP, decode_endpoint,
+    decode_service_key, open,
 };
 use proxy::{
     calls::{
-        CallSample, Calls, CounterDeltas, InstanceCalls, InstanceName, ReadingContext, Source,
-        UndetectableErrors,
+        CallSample, CallSource, CounterDeltas, CounterReadContext, InstanceCallCounts,
+        InstanceName, SourceCallCounts, UndetectableErrors,
     },
     plane::Counters,
 };
@@ -57,10 +57,10 @@ impl CallCounters {
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
         let mut reader = CounterReader {
             maps: [
-                Box::new(open(directory.join(CALLS))?),
-                Box::new(open(directory.join(OVERFLOW_CALLS))?),
+                Box::new(open(directory.join(CALLS_MAP))?),
+                Box::new(open(directory.join(OVERFLOW_CALLS_MAP))?),
             ],
-            endpoints: Box::new(open(directory.join(ENDPOINTS))?),
+            endpoints: Box::new(open(directory.join(ENDPOINTS_MAP))?),
             endpoint_totals: CounterDeltas::default(),
             totals: HashMap::new(),
             routes: Routes::default(),
@@ -74,7 +74,7 @@ impl Counters for CallCounters {
     /// Reads the maps on a blocking thread, as each entry takes two system calls.
     fn take_calls<'a>(
         &'a self,
-        reading: ReadingContext<'a>,
+        reading: CounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallSample, String>> {
         let (reader, routes) = (self.0.clone(), reading.routes.clone());
         Box::pin(async {
@@ -112,44 +112,45 @@ impl CounterReader {
                 self.totals.insert(key, total);
                 let mut both = [&self.routes, &earlier_routes].into_iter();
                 let route = both.find_map(|routes| routes.for_protocol(protocol).get(&port));
-                calls.extend(
-                    route
-                        .filter(|_| increase > 0 || open > 0)
-                        .map(|route| Calls {
-                            service: route.service.clone(),
-                            source,
-                            total: increase,
-                            open,
-                            unseen: UndetectableErrors::KERNEL,
-                            ..Calls::default()
-                        }),
-                );
+                calls.extend(route.filter(|_| increase > 0 || open > 0).map(|route| {
+                    SourceCallCounts {
+                        service: route.service.clone(),
+                        source,
+                        total: increase,
+                        open,
+                        unseen: UndetectableErrors::ALL_KERNEL_PLANE_ERRORS,
+                        ..SourceCallCounts::default()
+                    }
+                }));
             }
         }
         Ok(CallSample { calls, instances })
     }
 
-    fn read_instances(&mut self, routes: &Routes) -> Result<Vec<InstanceCalls>, MapError> {
+    fn read_instances(&mut self, routes: &Routes) -> Result<Vec<InstanceCallCounts>, MapError> {
         let keys = self.endpoints.keys()?.into_iter();
         let totals = keys.filter_map(|key| Some((key, self.endpoints.get(&key).ok()?)));
-        let increases = self.endpoint_totals.advance(totals.collect()).into_iter();
+        let increases = self
+            .endpoint_totals
+            .update_and_diff(totals.collect())
+            .into_iter();
         let instances = increases.filter_map(|(key, total)| {
             let (port, address) = decode_endpoint(&key);
-            Some(InstanceCalls {
+            Some(InstanceCallCounts {
                 name: InstanceName::between_readings([&self.routes, routes], port, address)?,
                 total,
                 is_unobserved: true,
-                ..InstanceCalls::default()
+                ..InstanceCallCounts::default()
             })
         });
         Ok(instances.collect())
     }
 }
 
-fn decode_key([control_group, service]: CallKey) -> (Source, PortKey) {
+fn decode_key([control_group, service]: CallKey) -> (CallSource, PortKey) {
     let source = match control_group {
-        0 => Source::Unknown,
-        id => Source::ControlGroup(id),
+        0 => CallSource::Unknown,
+        id => CallSource::ControlGroup(id),
     };
     let [service @ .., _, _, _, _] = service.to_ne_bytes();
     (source, decode_service_key(service))
@@ -176,7 +177,7 @@ mod tests {
     }
 
     /// Source, total and open connections of the calls to `db`, at TCP port 80.
-    fn read(reader: &mut CounterReader, has_route: bool) -> Vec<(Source, u64, u64)> {
+    fn read(reader: &mut CounterReader, has_route: bool) -> Vec<(CallSource, u64, u64)> {
         let db = [(80, "db", catalog::ProxyMode::Tcp)];
         let routes = proxy::test_data::routes(if has_route { &db } else { &[] });
         let calls = reader.read(routes).unwrap().calls.into_iter();
@@ -186,12 +187,12 @@ mod tests {
     #[test]
     fn idle_entries_are_removed_and_restart_from_zero() {
         let mut reader = reader();
-        let [job, pool] = [7, 8].map(Source::ControlGroup);
+        let [job, pool] = [7, 8].map(CallSource::ControlGroup);
         for (key, counts) in [([7, TCP], [3, 3]), ([8, TCP], [5, 1]), ([9, UDP], [2, 0])] {
             reader.maps[0].insert(key, counts, 0).unwrap();
         }
         reader.maps[1].insert([0, TCP], [1, 1], 0).unwrap();
-        let first = [(job, 3, 0), (pool, 5, 4), (Source::Unknown, 1, 0)];
+        let first = [(job, 3, 0), (pool, 5, 4), (CallSource::Unknown, 1, 0)];
         assert_eq!(read(&mut reader, true), first);
         assert_eq!(read(&mut reader, true), [(pool, 0, 4)]);
         assert_eq!(reader.maps[0].keys().unwrap(), [[8, TCP]]);
@@ -205,6 +206,9 @@ mod tests {
         let mut reader = reader();
         assert_eq!(read(&mut reader, true), []);
         reader.maps[0].insert([7, TCP], [2, 2], 0).unwrap();
-        assert_eq!(read(&mut reader, false), [(Source::ControlGroup(7), 2, 0)]);
+        assert_eq!(
+            read(&mut reader, false),
+            [(CallSource::ControlGroup(7), 2, 0)]
+        );
     }
 }

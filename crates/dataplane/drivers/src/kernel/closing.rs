@@ -26,18 +26,18 @@ use net::{
         sock_diag::{self, SocketId, SocketSelection},
     },
     namespace,
-    port_owner::processes,
+    port_owner::process_ids,
 };
 
 /// TCP sockets in all states but `TCP_LISTEN` and `TCP_TIME_WAIT`.
-const CONNECTED: SocketSelection = (6, 0, 0xfff & !(1 << 10) & !(1 << 6));
+const CONNECTED_TCP_SOCKETS: SocketSelection = (6, 0, 0xfff & !(1 << 10) & !(1 << 6));
 /// `INET_DIAG_REQ_SK_BPF_STORAGES` and `SK_DIAG_BPF_STORAGE_REQ_MAP_FD`.
-const REQUEST_STORAGES: u16 = 2;
-const REQUEST_MAP: u16 = 1;
+const INET_DIAG_REQ_SK_BPF_STORAGES: u16 = 2;
+const SK_DIAG_BPF_STORAGE_REQ_MAP_FD: u16 = 1;
 /// `INET_DIAG_SK_BPF_STORAGES`, `SK_DIAG_BPF_STORAGE` and `SK_DIAG_BPF_STORAGE_MAP_VALUE`.
-const STORAGES: u16 = 20;
-const STORAGE: u16 = 1;
-const STORAGE_VALUE: u16 = 3;
+const INET_DIAG_SK_BPF_STORAGES: u16 = 20;
+const SK_DIAG_BPF_STORAGE: u16 = 1;
+const SK_DIAG_BPF_STORAGE_MAP_VALUE: u16 = 3;
 
 /// Whether the kernel has `CONFIG_INET_DIAG_DESTROY`. Closes a socket of this process to find out.
 pub(super) fn is_supported() -> bool {
@@ -56,7 +56,7 @@ fn is_unsupported(outcome: &Result<(), NetlinkError>) -> bool {
 }
 
 /// Closes the connections to these endpoints. Blocks for some milliseconds.
-pub(super) fn close(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapData) {
+pub(super) fn close_connections(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapData) {
     let mut closed = 0;
     let outcome = in_each_namespace(|| {
         let mut to_close = Vec::new();
@@ -99,11 +99,11 @@ fn in_each_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> 
     let outcome = act();
     let inode = |process: &str| Some(fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino());
     let mut seen = BTreeSet::from_iter(inode("thread-self"));
-    for process in processes() {
+    for process in process_ids() {
         // The process may have exited, or belong to another user.
         if let Some(inode) = inode(&process.to_string())
             && seen.insert(inode)
-            && let Err(error) = namespace::inside(process, inode, &mut act)
+            && let Err(error) = namespace::run_in_namespace(process, inode, &mut act)
         {
             debug!(process, %error, "cannot list the connections of a namespace");
         }
@@ -122,10 +122,10 @@ fn list_redirected_sockets(
 ) -> io::Result<()> {
     let mut attributes = Vec::new();
     let map = sockets.fd().as_fd().as_raw_fd();
-    AttributeWriter::new(&mut attributes).nested(REQUEST_STORAGES, |storages| {
-        storages.bytes(REQUEST_MAP, &map.to_ne_bytes());
+    AttributeWriter::new(&mut attributes).put_nested(INET_DIAG_REQ_SK_BPF_STORAGES, |storages| {
+        storages.put_bytes(SK_DIAG_BPF_STORAGE_REQ_MAP_FD, &map.to_ne_bytes());
     });
-    let listed = sock_diag::list(CONNECTED, &attributes, |message| {
+    let listed = sock_diag::list_sockets(CONNECTED_TCP_SOCKETS, &attributes, |message| {
         if let Some((endpoint, socket)) = parse_redirected_socket(message) {
             take(endpoint, socket);
         }
@@ -135,9 +135,14 @@ fn list_redirected_sockets(
 
 /// Endpoint and identity of the socket in an `inet_diag_msg`, if the programs have connected it.
 fn parse_redirected_socket(message: &[u8]) -> Option<(ServiceEndpoint, SocketIdentity)> {
-    let (peer, attributes) = (sock_diag::peer(message)?, sock_diag::attributes(message)?);
-    let stored = attributes.nested(STORAGES)?.nested(STORAGE)?;
-    let (flows, _) = stored.value(STORAGE_VALUE)?.as_chunks();
+    let (peer, attributes) = (
+        sock_diag::read_peer_address(message)?,
+        sock_diag::read_attributes(message)?,
+    );
+    let stored = attributes
+        .get_nested(INET_DIAG_SK_BPF_STORAGES)?
+        .get_nested(SK_DIAG_BPF_STORAGE)?;
+    let (flows, _) = stored.get_bytes(SK_DIAG_BPF_STORAGE_MAP_VALUE)?.as_chunks();
     let mut flows = flows.iter().map(decode_endpoint);
     let endpoint = flows.find(|(_, address)| *address == peer)?;
     Some((endpoint, sock_diag::read_socket_id(message)?))

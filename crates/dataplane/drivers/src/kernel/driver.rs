@@ -20,12 +20,12 @@ use super::{
 };
 use proxy::{
     bpf::KernelError,
-    plane::{Counters, NextCheck, Plane, PlaneDetail, Report, Schedule, ServedRoutes},
+    plane::{CheckSchedule, Counters, NextCheck, Plane, PlaneDetail, Report, ServedRoutes},
 };
 use routes::View;
 
 /// Interval between counter reads.
-const COUNT_INTERVAL: Duration = Duration::from_secs(5);
+const COUNTER_READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Retry delay after the kernel has rejected the BPF programs. Other reasons for a failed attach
 /// are cheap to test, so they are retried at every periodic check.
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -72,8 +72,10 @@ impl KernelPlane {
             sys::task::spawn_blocking(move || Balancer::new(settings, sockets.as_deref(), &first));
         match attached.await {
             Ok(Ok(balancer)) => self.balancer = Some(balancer),
-            Ok(Err(error)) => return self.fall_back(&error),
-            Err(error) => return self.fall_back(&KernelError::Rejected(error.to_string())),
+            Ok(Err(error)) => return self.fall_back_to_builtin(&error),
+            Err(error) => {
+                return self.fall_back_to_builtin(&KernelError::Rejected(error.to_string()));
+            }
         }
         info!("the kernel connects the programs of this host directly to instances");
         self.status.mechanism = Mechanism::Sockets;
@@ -85,7 +87,7 @@ impl KernelPlane {
     }
 
     /// Leaves all services to the built-in proxy.
-    fn fall_back(&mut self, error: &KernelError) {
+    fn fall_back_to_builtin(&mut self, error: &KernelError) {
         if error.is_loader_error() {
             self.attach_due = Instant::now() + LOAD_RETRY_DELAY;
         }
@@ -128,7 +130,7 @@ impl KernelPlane {
             (status.state, status.last_error) = (KernelState::Failed, Some(problem.cause.clone()));
         }
         status.services = balancer.tables.len();
-        status.left_to_builtin = Arc::new(balancer.ineligible());
+        status.left_to_builtin = Arc::new(balancer.ineligible_ports());
 
         let lost = self.host_probe.try_join_next().and_then(Result::ok);
         let removed_endpoints = &mut balancer.removed_endpoints;
@@ -140,7 +142,7 @@ impl KernelPlane {
             if !dead.is_empty() && !status.cannot_close {
                 let sockets = balancer.attachment.sockets.clone();
                 self.closing = Some(sys::task::spawn_blocking(move || {
-                    closing::close(&dead, &sockets);
+                    closing::close_connections(&dead, &sockets);
                 }));
             }
         }
@@ -158,7 +160,7 @@ impl Plane for KernelPlane {
         None
     }
 
-    async fn check(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheck {
         let (view, now) = (self.view.clone()?, Instant::now());
         let is_lost = |balancer: &mut Balancer| !balancer.attachment.is_intact();
         if let Some(lost) = self.balancer.take_if(is_lost) {
@@ -172,11 +174,11 @@ impl Plane for KernelPlane {
             self.attach(&view).await;
         }
         let balancer = self.balancer.as_mut()?;
-        balancer.check();
+        balancer.recheck_host();
         if self.count_due <= now {
-            self.count_due = now + COUNT_INTERVAL;
-            self.status.ports = Arc::new(balancer.ports(Protocol::Tcp));
-            self.status.udp_ports = Arc::new(balancer.ports(Protocol::Udp));
+            self.count_due = now + COUNTER_READ_INTERVAL;
+            self.status.ports = Arc::new(balancer.port_statuses(Protocol::Tcp));
+            self.status.udp_ports = Arc::new(balancer.port_statuses(Protocol::Udp));
         }
         let hosts = balancer
             .removed_endpoints
@@ -189,7 +191,7 @@ impl Plane for KernelPlane {
         None
     }
 
-    async fn end(self, leaving: bool) {
+    async fn shut_down(self, leaving: bool) {
         if leaving {
             detach(self.settings.gossip_port);
         }
@@ -205,7 +207,7 @@ impl Plane for KernelPlane {
         let problem = self.problem.as_ref();
         let status = KernelStatus {
             trouble: problem.map(|problem| problem.cause.clone()),
-            remedy: problem.map(Problem::advice),
+            remedy: problem.map(Problem::remedy_with_command),
             ..self.status.clone()
         };
         Report {
@@ -220,10 +222,10 @@ impl Plane for KernelPlane {
     }
 
     /// Ignores this host's departure from the cluster, which is no reason to close connections.
-    fn schedule(&self) -> Schedule {
-        Schedule {
+    fn schedule(&self) -> CheckSchedule {
+        CheckSchedule {
             follows_departure: false,
-            ..Schedule::default()
+            ..CheckSchedule::default()
         }
     }
 }

@@ -90,7 +90,7 @@ pub(super) fn weighted_endpoints(
         if address.is_ipv4() != bind.is_ipv4() {
             return Err(IneligibleReason::Family);
         }
-        if is_scoped(address.ip()) {
+        if is_non_routable(address.ip()) {
             return Err(IneligibleReason::Scope);
         }
         if unlistened.contains(&address) {
@@ -105,7 +105,7 @@ pub(super) fn weighted_endpoints(
     Ok(weights)
 }
 
-fn is_scoped(ip: IpAddr) -> bool {
+fn is_non_routable(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local() || ip.is_unspecified(),
         IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local() || ip.is_unspecified(),

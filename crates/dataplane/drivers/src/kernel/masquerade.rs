@@ -19,16 +19,18 @@ use tracing::debug;
 
 use net::linux::nft::{
     batch::Batch,
-    expressions::{META_FAMILY, META_INPUT_KIND, NETWORK_HEADER, TRANSPORT_HEADER},
+    expressions::{
+        META_FAMILY, META_INPUT_KIND, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER,
+    },
     managed_table::ManagedTable,
-    socket::Nft,
-    table::{Ruleset, encode_socket_address, remove_table, rules},
+    socket::NftConnection,
+    table::{Ruleset, encode_socket_address, read_rules, remove_table},
 };
 use proxy::nft::table_names::table_name;
 
-const CHAIN: &str = "postrouting";
-const SET: &str = "endpoints";
-const COMMENT: &str = "sidecar: connections from networks behind this host";
+const CHAIN_NAME: &str = "postrouting";
+const ENDPOINT_SET_NAME: &str = "endpoints";
+const RULE_COMMENT: &str = "sidecar: connections from networks behind this host";
 /// Kinds of the interfaces that lead to other network namespaces of this machine, as the kernel
 /// names them in 16 bytes.
 const CONTAINER_INTERFACE_KINDS: [&[u8; 16]; 2] = [
@@ -45,9 +47,9 @@ pub(super) struct Masquerade {
 
 impl Masquerade {
     pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
-        let table = name(gossip_port);
+        let table = masquerade_table_name(gossip_port);
         Self {
-            table: ManagedTable::new(Ruleset { table, bind }, SET, write_rules),
+            table: ManagedTable::new(Ruleset { table, bind }, ENDPOINT_SET_NAME, write_rules),
             bind,
         }
     }
@@ -60,7 +62,7 @@ impl Masquerade {
         }
         let elements = endpoints.map(|endpoint| (encode_socket_address(endpoint), Vec::new()));
         let updated = self.table.update(Some(elements.collect()));
-        if let Err(error) = updated.and_then(|()| self.table.restore()) {
+        if let Err(error) = updated.and_then(|()| self.table.restore_if_changed()) {
             debug!(%error, "cannot translate the source of connections from other networks");
         }
     }
@@ -68,35 +70,46 @@ impl Masquerade {
 
 /// Writes the rules of the table.
 fn write_rules(ruleset: &Ruleset, batch: &mut Batch) {
-    ruleset.add_chain(batch, CHAIN, "nat", 4, 90);
-    ruleset.add_set(batch, SET, ruleset.socket_address_type(), None);
+    ruleset.add_chain(batch, CHAIN_NAME, "nat", 4, 90);
+    ruleset.add_set(
+        batch,
+        ENDPOINT_SET_NAME,
+        ruleset.socket_address_type(),
+        None,
+    );
     let (offset, length) = ruleset.destination_field();
     for kind in CONTAINER_INTERFACE_KINDS {
-        ruleset.add_rule(batch, CHAIN, COMMENT, &|rule| {
+        ruleset.add_rule(batch, CHAIN_NAME, RULE_COMMENT, &|rule| {
             // Packets of this host have no input interface, and do not match.
-            rule.meta(META_INPUT_KIND).equals(kind);
-            rule.meta(META_FAMILY).equals(&[ruleset.family()]);
-            rule.payload(NETWORK_HEADER, offset, length)
-                .payload_into(ruleset.register_after_address(), TRANSPORT_HEADER, 2, 2)
-                .is_in_set(SET)
+            rule.load_meta(META_INPUT_KIND).equals(kind);
+            rule.load_meta(META_FAMILY).equals(&[ruleset.family()]);
+            rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
+                .load_payload_into(
+                    ruleset.register_after_address(),
+                    NFT_PAYLOAD_TRANSPORT_HEADER,
+                    2,
+                    2,
+                )
+                .is_in_set(ENDPOINT_SET_NAME)
                 .masquerade();
         });
     }
 }
 
-pub(super) fn name(gossip_port: u16) -> String {
+pub(super) fn masquerade_table_name(gossip_port: u16) -> String {
     format!("{}_sources", table_name(gossip_port))
 }
 
 /// Whether the table exists. Returns `false` without the privilege to read it.
-pub(super) fn exists(gossip_port: u16) -> bool {
-    let rules = Nft::open().and_then(|mut nft| rules(&mut nft, &name(gossip_port)));
+pub(super) fn table_exists(gossip_port: u16) -> bool {
+    let rules = NftConnection::open()
+        .and_then(|mut nft| read_rules(&mut nft, &masquerade_table_name(gossip_port)));
     rules.is_ok_and(|rules| !rules.is_empty())
 }
 
 /// Removes the table.
 pub(super) fn remove(gossip_port: u16) {
-    if let Err(error) = remove_table(&name(gossip_port)) {
+    if let Err(error) = remove_table(&masquerade_table_name(gossip_port)) {
         // Usually the table just does not exist.
         debug!(%error, "no source translation removed");
     }

@@ -67,7 +67,7 @@ impl RemovedEndpoints {
     }
 
     /// Adds the endpoints of an earlier agent, whose instances are not known.
-    pub fn adopt(
+    pub fn adopt_from_previous_agent(
         &mut self,
         endpoints: BTreeSet<ServiceEndpoint>,
         snapshot: &Snapshot,
@@ -128,7 +128,7 @@ impl RemovedEndpoints {
     }
 
     /// Addresses of the endpoints that have left their route, but whose connections may stay open.
-    pub(super) fn lingering(&self) -> impl Iterator<Item = SocketAddr> {
+    pub(super) fn lingering_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.lingering.keys().map(|(_, address)| *address)
     }
 

@@ -23,13 +23,13 @@ use proxy::bpf::ip_bytes;
 use routes::PortKey;
 
 /// Names of the maps in `program.c`.
-const SERVICES: &str = "services";
-const TURNS: &str = "turns";
-pub(super) const ENDPOINTS: &str = "endpoints";
-pub(super) const SOCKETS: &str = "sockets";
-pub(super) const CALLS: &str = "calls";
-pub(super) const OVERFLOW_CALLS: &str = "overflow_calls";
-const OPEN_CALLS: &str = "open_calls";
+const SERVICES_MAP: &str = "services";
+const SLOTS_MAP: &str = "turns";
+pub(super) const ENDPOINTS_MAP: &str = "endpoints";
+pub(super) const SOCKETS_MAP: &str = "sockets";
+pub(super) const CALLS_MAP: &str = "calls";
+pub(super) const OVERFLOW_CALLS_MAP: &str = "overflow_calls";
+const OPEN_CALLS_MAP: &str = "open_calls";
 
 /// Maximum numbers of map entries. The kernel allocates 16 bytes per entry up front, and the rest
 /// on use.
@@ -39,21 +39,21 @@ const ENDPOINTS_MAX: u32 = 65_536;
 const CALLS_MAX: u32 = 8192;
 /// Each map's name and capacity. Socket storage maps have no capacity, as they grow with the
 /// sockets.
-pub(super) const MAPS: [(&str, Option<u32>); 7] = [
-    (SERVICES, Some(SERVICES_MAX)),
-    (TURNS, Some(SLOTS_MAX)),
-    (ENDPOINTS, Some(ENDPOINTS_MAX)),
-    (SOCKETS, None),
-    (CALLS, Some(CALLS_MAX)),
-    (OVERFLOW_CALLS, Some(SERVICES_MAX)),
-    (OPEN_CALLS, None),
+pub(super) const MAP_CAPACITIES: [(&str, Option<u32>); 7] = [
+    (SERVICES_MAP, Some(SERVICES_MAX)),
+    (SLOTS_MAP, Some(SLOTS_MAX)),
+    (ENDPOINTS_MAP, Some(ENDPOINTS_MAX)),
+    (SOCKETS_MAP, None),
+    (CALLS_MAP, Some(CALLS_MAX)),
+    (OVERFLOW_CALLS_MAP, Some(SERVICES_MAX)),
+    (OPEN_CALLS_MAP, None),
 ];
 
 /// How long the round-robin slots of a replaced generation are kept.
-const RETIRED_TTL: Duration = Duration::from_secs(1);
+const REPLACED_SLOTS_TTL: Duration = Duration::from_secs(1);
 /// `BPF_ANY` and `BPF_NOEXIST`.
-const ANY: u64 = 0;
-const NO_EXIST: u64 = 1;
+const BPF_ANY: u64 = 0;
+const BPF_NOEXIST: u64 = 1;
 
 /// `struct service_key` in `program.c`.
 type ServiceKey = [u8; 4];
@@ -127,18 +127,18 @@ impl BpfMaps {
     /// left.
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
         let mut tables = Self {
-            services: Box::new(open(directory.join(SERVICES))?),
-            turns: Box::new(open(directory.join(TURNS))?),
-            endpoints: Box::new(open(directory.join(ENDPOINTS))?),
+            services: Box::new(open(directory.join(SERVICES_MAP))?),
+            turns: Box::new(open(directory.join(SLOTS_MAP))?),
+            endpoints: Box::new(open(directory.join(ENDPOINTS_MAP))?),
             written: BTreeMap::new(),
             generation: 0,
             retired: VecDeque::new(),
         };
-        tables.read()?;
+        tables.load_existing_entries()?;
         Ok(tables)
     }
 
-    fn read(&mut self) -> Result<(), MapError> {
+    fn load_existing_entries(&mut self) -> Result<(), MapError> {
         let mut current = BTreeSet::new();
         for key in self.services.keys()? {
             let (generation, count, is_host_only) = decode_service(&self.services.get(&key)?);
@@ -183,7 +183,7 @@ impl BpfMaps {
     /// # Errors
     /// If the kernel rejects the update, for example because a map is full. The service is then
     /// absent from the maps.
-    pub(super) fn set(
+    pub(super) fn set_service(
         &mut self,
         port: PortKey,
         order: &[SocketAddr],
@@ -201,7 +201,7 @@ impl BpfMaps {
         }
         self.generation += 1;
         let generation = self.generation;
-        if let Err(error) = self.write(port, generation, order, is_host_only) {
+        if let Err(error) = self.write_service(port, generation, order, is_host_only) {
             // Remove the service altogether, as its previous endpoints are out of date.
             self.remove(port)?;
             // No BPF program has seen the new slots, so they can be removed at once.
@@ -216,13 +216,13 @@ impl BpfMaps {
             is_host_only,
         };
         if let Some(before) = self.written.insert(port, service) {
-            self.retire(port, before)?;
+            self.retire_generation(port, before)?;
         }
         Ok(true)
     }
 
     /// Writes a new generation of a service. After an error, the previous one is still in force.
-    fn write(
+    fn write_service(
         &mut self,
         port: PortKey,
         generation: u64,
@@ -234,7 +234,7 @@ impl BpfMaps {
         for address in order.iter().filter(|address| !written.contains(address)) {
             // An existing endpoint keeps its count.
             let endpoint = endpoint_key(port, *address);
-            match self.endpoints.insert(endpoint, 0, NO_EXIST) {
+            match self.endpoints.insert(endpoint, 0, BPF_NOEXIST) {
                 Err(error) if is_already_present(&error) => {}
                 outcome => outcome?,
             }
@@ -242,10 +242,10 @@ impl BpfMaps {
         for (number, address) in order.iter().enumerate() {
             let endpoint = endpoint_key(port, *address);
             self.turns
-                .insert(slot_key(generation, number), endpoint, ANY)?;
+                .insert(slot_key(generation, number), endpoint, BPF_ANY)?;
         }
         let service = encode_service(generation, order.len(), is_host_only);
-        self.services.insert(service_key(port), service, ANY)
+        self.services.insert(service_key(port), service, BPF_ANY)
     }
 
     /// Removes a service, if it is there.
@@ -254,14 +254,14 @@ impl BpfMaps {
             ignore_missing(self.services.remove(&service_key(port)))?;
         }
         match self.written.remove(&port) {
-            Some(before) => self.retire(port, before),
+            Some(before) => self.retire_generation(port, before),
             None => Ok(()),
         }
     }
 
     /// Removes the endpoints that a service no longer has. Its old slots are only queued for
     /// removal, as BPF programs may still read them.
-    fn retire(&mut self, port: PortKey, before: WrittenService) -> Result<(), MapError> {
+    fn retire_generation(&mut self, port: PortKey, before: WrittenService) -> Result<(), MapError> {
         self.retired
             .push_back((Instant::now(), before.generation, before.order.len()));
         let current = self.written.get(&port);
@@ -289,10 +289,10 @@ impl BpfMaps {
         Ok(())
     }
 
-    /// Removes the slots of generations that were replaced at least [`RETIRED_TTL`] ago.
-    pub(super) fn expire(&mut self, now: Instant) -> Result<(), MapError> {
+    /// Removes the slots of generations that were replaced at least [`REPLACED_SLOTS_TTL`] ago.
+    pub(super) fn remove_expired_slots(&mut self, now: Instant) -> Result<(), MapError> {
         while let Some(&(since, generation, count)) = self.retired.front()
-            && now.saturating_duration_since(since) >= RETIRED_TTL
+            && now.saturating_duration_since(since) >= REPLACED_SLOTS_TTL
         {
             self.retired.pop_front();
             self.remove_slots(generation, count)?;
@@ -301,7 +301,7 @@ impl BpfMaps {
     }
 
     /// Number of connections to an endpoint.
-    pub(super) fn connections(&self, port: PortKey, address: SocketAddr) -> u64 {
+    pub(super) fn connection_count(&self, port: PortKey, address: SocketAddr) -> u64 {
         let count = self.endpoints.get(&endpoint_key(port, address));
         count.unwrap_or_default()
     }
@@ -455,19 +455,21 @@ pub(super) mod tests {
         };
         let [web, other] = [80, 81].map(|port| (Protocol::Tcp, port));
         let at = |number| SocketAddr::from(([10, 0, 0, number], 8080));
-        assert!(tables.set(web, &[at(1)], false).unwrap());
-        assert!(tables.set(other, &[at(1), at(2)], false).unwrap());
+        assert!(tables.set_service(web, &[at(1)], false).unwrap());
+        assert!(tables.set_service(other, &[at(1), at(2)], false).unwrap());
         for _ in 0..2 {
-            tables.set(web, &[at(2), at(3)], false).unwrap_err();
+            tables.set_service(web, &[at(2), at(3)], false).unwrap_err();
             assert_eq!(tables.services.keys().unwrap(), [service_key(other)]);
             let endpoints = tables.endpoints.keys().unwrap();
             assert_eq!(endpoints, [1, 2].map(|host| endpoint_key(other, at(host))));
             assert_eq!(tables.turns.keys().unwrap().len(), 3);
         }
-        assert!(!tables.set(web, &[], false).unwrap());
+        assert!(!tables.set_service(web, &[], false).unwrap());
         // The previous generation's slot occupies the map until it expires.
-        tables.expire(Instant::now() + RETIRED_TTL).unwrap();
-        assert!(tables.set(web, &[at(2), at(3)], false).unwrap());
+        tables
+            .remove_expired_slots(Instant::now() + REPLACED_SLOTS_TTL)
+            .unwrap();
+        assert!(tables.set_service(web, &[at(2), at(3)], false).unwrap());
         assert_eq!(tables.services.keys().unwrap().len(), 2);
     }
 

@@ -10,16 +10,16 @@ use catalog::LocalHost;
 use routes::{Intake, PortMap, PortPlacement, Route, Routes, View};
 use tokio::{sync::watch, time::timeout};
 
-use super::OVERLAP;
+use super::PORT_HANDOVER_OVERLAP;
 use crate::kinds::BuiltinPorts;
 use proxy::{
     builtin::BuiltinPlane,
-    plane::{Counters, NextCheck, Plane, Planes, Predecessor, Report},
+    plane::{Counters, NextCheck, Plane, PlaneRunner, PreviousProxy, Report},
 };
 
 /// Maximum time that HAProxy or Envoy waits for the built-in proxy. All its other route changes are
 /// delayed too.
-const BUILTIN_TIMEOUT: Duration = Duration::from_secs(5);
+const BUILTIN_PROXY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Converts a route that HAProxy or Envoy serves into a route for the built-in proxy, marked so
 /// that the proxy does not bind the port.
@@ -28,7 +28,7 @@ const BUILTIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// may be holding a port for a service that is expected back.
 fn without_port_binding(route: &Route, lent: Option<Intake>, host: &LocalHost) -> Arc<Route> {
     let redirected = PortPlacement::builtin(Intake::Redirected);
-    let placement = match (lent, route.placement.preferred()) {
+    let placement = match (lent, route.placement.preferred_interception()) {
         (Some(Intake::Steered), Some(Intake::Steered)) => route.placement,
         (Some(_), Some(Intake::Steered)) if host.can_redirect => redirected.with_steering(),
         (Some(_), _) if host.can_redirect => redirected,
@@ -48,7 +48,7 @@ pub struct FallbackPlane<P> {
     ports: BuiltinPorts,
     #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
     gossip_port: u16,
-    predecessor_rx: watch::Receiver<Predecessor>,
+    predecessor_rx: watch::Receiver<PreviousProxy>,
     is_started: bool,
     /// Newest view.
     view: Option<Arc<View>>,
@@ -66,7 +66,7 @@ impl<P: Plane> FallbackPlane<P> {
         proxy: P,
         ports: BuiltinPorts,
         gossip_port: u16,
-        predecessor_rx: watch::Receiver<Predecessor>,
+        predecessor_rx: watch::Receiver<PreviousProxy>,
     ) -> Self {
         Self {
             proxy,
@@ -86,7 +86,7 @@ impl<P: Plane> FallbackPlane<P> {
         let view = self.view.clone()?;
         let predecessor = self.predecessor_rx.borrow_and_update().clone();
         let mut routes = self.ports.select_routes(&view.routes);
-        self.is_started |= predecessor != Predecessor::Absent || !routes.is_empty();
+        self.is_started |= predecessor != PreviousProxy::Absent || !routes.is_empty();
         if !self.is_started {
             return None;
         }
@@ -98,7 +98,7 @@ impl<P: Plane> FallbackPlane<P> {
             let own = routes.by_port.get(&port).cloned();
             let other = || {
                 route.map(|route| {
-                    without_port_binding(route, predecessor.retained_port(port), &view.host)
+                    without_port_binding(route, predecessor.retained_port_mode(port), &view.host)
                 })
             };
             match own.or_else(other) {
@@ -111,7 +111,7 @@ impl<P: Plane> FallbackPlane<P> {
         self.proxy.apply(&View::from_routes(routes)).await
     }
 
-    fn routes_number(&self) -> u64 {
+    fn routes_version(&self) -> u64 {
         self.view.as_ref().map_or(0, |view| view.routes.number)
     }
 }
@@ -120,31 +120,31 @@ impl<P: Plane> Plane for FallbackPlane<P> {
     const NAME: &'static str = P::NAME;
 
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
-        if self.routes_number() == view.routes.number {
+        if self.routes_version() == view.routes.number {
             return None;
         }
         self.view = Some(view.clone());
         self.send_routes().await
     }
 
-    async fn check(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheck {
         if self.is_outdated {
             self.send_routes().await;
         }
         if self.is_started {
-            return self.proxy.check().await;
+            return self.proxy.check_and_repair().await;
         }
         // Remove redirect rules left by an earlier proxy: they would blackhole the other data
         // plane's clients.
         #[cfg(target_os = "linux")]
         if self.view.is_some() {
-            proxy::nft::remove_abandoned(self.gossip_port);
+            proxy::nft::remove_abandoned_tables(self.gossip_port);
         }
         None
     }
 
-    async fn end(self, leaving: bool) {
-        self.proxy.end(leaving).await;
+    async fn shut_down(self, leaving: bool) {
+        self.proxy.shut_down(leaving).await;
     }
 
     fn counters(&self) -> Option<Arc<dyn Counters>> {
@@ -157,14 +157,14 @@ impl<P: Plane> Plane for FallbackPlane<P> {
         if self.ports == BuiltinPorts::None && !has_projects {
             report.served = None;
         } else if !self.is_started {
-            report.served.get_or_insert_default().routes = self.routes_number();
+            report.served.get_or_insert_default().routes = self.routes_version();
         }
         report
     }
 
-    async fn event(&mut self) -> NextCheck {
+    async fn wait_for_event(&mut self) -> NextCheck {
         tokio::select! {
-            requested = self.proxy.event() => requested,
+            requested = self.proxy.wait_for_event() => requested,
             Ok(()) = self.predecessor_rx.changed() => {
                 self.is_outdated = true;
                 Some(tokio::time::Instant::now())
@@ -176,7 +176,9 @@ impl<P: Plane> Plane for FallbackPlane<P> {
 /// Returns the route channel for HAProxy or Envoy, and the task that forwards route updates into
 /// it. An update that moves a port to the built-in proxy is held back until that proxy has applied
 /// it. The proxy can serve the port without binding it, so the port is never left unserved.
-pub fn behind_fallback(planes: &Planes) -> (Planes, impl Future<Output = Option<()>> + use<>) {
+pub fn delay_routes_until_builtin_applies(
+    planes: &PlaneRunner,
+) -> (PlaneRunner, impl Future<Output = Option<()>> + use<>) {
     let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
     let mut source = planes.clone();
     source.views_rx.mark_changed();
@@ -192,17 +194,23 @@ pub fn behind_fallback(planes: &Planes) -> (Planes, impl Future<Output = Option<
             if is_first || takes_port {
                 source.ports_released.cancelled().await;
                 let is_served = |name: &str, report: &Report| {
-                    name != BuiltinPlane::NAME || report.serves(view.routes.number)
+                    name != BuiltinPlane::NAME || report.serves_routes_version(view.routes.number)
                 };
-                drop(timeout(BUILTIN_TIMEOUT, source.reports.wait_for_all(is_served)).await);
+                drop(
+                    timeout(
+                        BUILTIN_PROXY_WAIT_TIMEOUT,
+                        source.reports.wait_for_all(is_served),
+                    )
+                    .await,
+                );
             }
             if takes_port {
-                tokio::time::sleep(OVERLAP).await;
+                tokio::time::sleep(PORT_HANDOVER_OVERLAP).await;
             }
             views_tx.send_replace(view);
         }
     };
-    let planes = Planes {
+    let planes = PlaneRunner {
         views_rx,
         ..planes.clone()
     };
@@ -219,7 +227,7 @@ fn has_new_redirection(old: &Routes, new: &Routes) -> bool {
     };
     let mut routes = new.by_port.iter().filter(|_| old.number != new.number);
     routes.any(|(port, route)| {
-        route.placement.fallback() == Some(Intake::Redirected)
+        route.placement.fallback_interception() == Some(Intake::Redirected)
             && (old.number == 0 || was_direct(port))
     })
 }
@@ -270,7 +278,7 @@ mod tests {
             PortPlacement::builtin(Intake::Redirected),
         );
         let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("here", "lab")));
-        let planes = Planes::new(views_rx, CancellationToken::new());
+        let planes = PlaneRunner::new(views_rx, CancellationToken::new());
         let serve = |routes| {
             let mut report = Report::from_detail(PlaneDetail::Builtin(Arc::default()));
             report.served = Some(ServedRoutes {
@@ -280,7 +288,7 @@ mod tests {
             planes.reports.publish(BuiltinPlane::NAME, report);
         };
         serve(0);
-        let (mut other, forward) = behind_fallback(&planes);
+        let (mut other, forward) = delay_routes_until_builtin_applies(&planes);
         tokio::spawn(forward);
         // Port, its placement, milliseconds until the built-in proxy serves it and until the other
         // one gets the view.
@@ -325,7 +333,7 @@ mod tests {
                 proxy,
                 BuiltinPorts::Fallback,
                 0,
-                watch::channel(Predecessor::Absent).1,
+                watch::channel(PreviousProxy::Absent).1,
             ),
         );
         let served =
@@ -336,7 +344,7 @@ mod tests {
             ..Routes::default()
         };
         fallback.apply(&View::from_routes(routes.clone())).await;
-        fallback.check().await;
+        fallback.check_and_repair().await;
         assert_eq!(served(&fallback), 6);
         assert_eq!(**status_rx.borrow(), PlaneStatus::default());
         routes.udp.insert(25_514, Arc::default());
@@ -352,7 +360,7 @@ mod tests {
     async fn port_that_answers_503_is_free_when_its_route_goes_to_the_other_proxy() {
         let address = std::net::SocketAddr::from(([127, 0, 0, 244], 25_080));
         let proxy = BuiltinPlane::new(&Options::default(), address.ip(), None);
-        let predecessor_rx = watch::channel(Predecessor::Absent).1;
+        let predecessor_rx = watch::channel(PreviousProxy::Absent).1;
         let mut fallback = FallbackPlane::new(proxy, BuiltinPorts::Fallback, 0, predecessor_rx);
         let route = |placement| Route {
             mode: catalog::ProxyMode::Http,

@@ -20,14 +20,14 @@ use sys::files::user_file;
 
 use crate::haproxy::{
     HaproxyConfig,
-    process::{self, HaproxyProcess, RUNTIME_FILE, option_path},
+    process::{self, HaproxyProcess, RUNTIME_CONFIG_FILE, option_path},
     runtime::{LOCK_FILE, probe_bind},
     signals,
 };
 
 /// Timeout for HAProxy to close its ports, and the interval at which that is polled.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const PORT_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum size of a configuration file, in bytes.
 const CONFIG_BYTES_MAX: u64 = 64 << 20;
 
@@ -45,7 +45,7 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr
         let name = port_owner::process_name(*number);
         name.contains("haproxy") || name.contains("sidecar") || config.binary.ends_with(&name)
     };
-    let related = port_owner::processes().filter(is_related);
+    let related = port_owner::process_ids().filter(is_related);
     let pids = related.filter_map(|number| Pid::from_raw(number.cast_signed()));
     for pid in pids.filter(|pid| namespace(*pid) == own_namespace) {
         let arguments = process::command_line_of(pid);
@@ -55,7 +55,7 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr
         }
         // A configured reload command may control any HAProxy but that of runtime mode.
         let is_reloaded = used.config.reload_command.is_some()
-            && option_path(&arguments, "-f") != Some(Path::new(RUNTIME_FILE));
+            && option_path(&arguments, "-f") != Some(Path::new(RUNTIME_CONFIG_FILE));
         if !(is_used && (is_reloaded || used.pids().contains(&pid))) {
             leftovers.extend(leftover_port(pid, &arguments, config, bind).map(|port| (pid, port)));
         }
@@ -63,9 +63,9 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr
     for (pid, port) in leftovers {
         tracing::info!(%pid, "ending the HAProxy of an earlier agent with other settings");
         signals::soft_stop(pid);
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
         while probe_bind(SocketAddr::new(bind, port)).is_err() && Instant::now() < deadline {
-            std::thread::sleep(RELEASE_POLL_INTERVAL);
+            std::thread::sleep(PORT_RELEASE_POLL_INTERVAL);
         }
     }
 }

@@ -22,9 +22,9 @@ use tracing::{info, warn};
 
 use net::linux::nft::{
     batch::kind,
-    conntrack::{ConntrackEntry, TCP},
-    socket::{Nft, NftError},
-    table::{decode_socket_address, elements, remove_table},
+    conntrack::{ConntrackEntry, IPPROTO_TCP},
+    socket::{NftConnection, NftError},
+    table::{decode_socket_address, read_elements, remove_table},
 };
 use proxy::nft::table_names::table_name;
 use routes::View;
@@ -38,7 +38,7 @@ use crate::kernel::{
 const ROUTE_CHAIN: &str = "route";
 /// Name of the set of endpoints that may have connections. Each key is a ServicePort followed by
 /// the endpoint's address.
-const LIVE_SET: &str = "live";
+const LIVE_ENDPOINTS_SET: &str = "live";
 /// Bounds of the delay between conntrack scans. The delay grows over time: a scan reads all
 /// connections of the host, and pooled connections last for days.
 const SCAN_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -54,7 +54,12 @@ pub struct LegacyRules {
 impl LegacyRules {
     /// Returns `None` if there is no such table, or no privilege to read it.
     pub fn find(gossip_port: u16) -> Option<Self> {
-        let live = elements(&mut Nft::open().ok()?, &table_name(gossip_port), LIVE_SET).ok()?;
+        let live = read_elements(
+            &mut NftConnection::open().ok()?,
+            &table_name(gossip_port),
+            LIVE_ENDPOINTS_SET,
+        )
+        .ok()?;
         let endpoints = live.keys().filter_map(|key| {
             let (&[high, low, _, _], location) = key.split_first_chunk()?;
             let port = (Protocol::Tcp, u16::from_be_bytes([high, low]));
@@ -68,7 +73,7 @@ impl LegacyRules {
 
     /// Lets the rules serve until the data plane is `ready`, and removes them after their last
     /// connection, or at once when the host is `leaving` the cluster.
-    pub async fn retire(
+    pub async fn drain_and_remove(
         self,
         views_rx: watch::Receiver<Arc<View>>,
         ready: CancellationToken,
@@ -99,7 +104,11 @@ impl LegacyRules {
             sleep((began.elapsed() / 10).clamp(SCAN_DELAY_MIN, SCAN_DELAY_MAX)).await;
             let snapshot = views_rx.borrow().catalog.clone();
             let mut removed_endpoints = RemovedEndpoints::default();
-            removed_endpoints.adopt(self.endpoints.clone(), &snapshot, Instant::now());
+            removed_endpoints.adopt_from_previous_agent(
+                self.endpoints.clone(),
+                &snapshot,
+                Instant::now(),
+            );
             let hosts = removed_endpoints.hosts_without_agent(&snapshot);
             let lost = unreachable_hosts(hosts, self.gossip_port).await;
             removed_endpoints.recheck(&snapshot, &lost, Instant::now());
@@ -107,7 +116,7 @@ impl LegacyRules {
                 self.endpoints.clone(),
                 removed_endpoints.take_endpoints_to_close(),
             );
-            if !sys::task::spawn_blocking(move || sweep(&all, &dead)).await?? {
+            if !sys::task::spawn_blocking(move || prune_conntrack_entries(&all, &dead)).await?? {
                 return Ok(());
             }
         }
@@ -115,11 +124,11 @@ impl LegacyRules {
 }
 
 fn stop_translating(table: &str) -> Result<(), NftError> {
-    let mut nft = Nft::open()?;
-    let mut batch = nft.batch();
-    batch.add(kind::DELETE_RULE, 0, |rules| {
-        rules.text(1, table);
-        rules.text(2, ROUTE_CHAIN);
+    let mut nft = NftConnection::open()?;
+    let mut batch = nft.new_batch();
+    batch.add(kind::NFT_MSG_DELRULE, 0, |rules| {
+        rules.put_string(1, table);
+        rules.put_string(2, ROUTE_CHAIN);
     });
     nft.commit(batch)
 }
@@ -129,11 +138,14 @@ fn stop_translating(table: &str) -> Result<(), NftError> {
 ///
 /// A direct connection gets its source port rewritten if it collides with a translated one, even a
 /// closed one. It then needs the table as well.
-fn sweep(all: &BTreeSet<ServiceEndpoint>, dead: &BTreeSet<ServiceEndpoint>) -> io::Result<bool> {
+fn prune_conntrack_entries(
+    all: &BTreeSet<ServiceEndpoint>,
+    dead: &BTreeSet<ServiceEndpoint>,
+) -> io::Result<bool> {
     let addresses: BTreeSet<_> = all.iter().map(|(_, address)| *address).collect();
     let mut is_needed = false;
     let is_translated = |connection: &ConntrackEntry| {
-        connection.protocol == TCP && connection.original != connection.translated
+        connection.protocol == IPPROTO_TCP && connection.original != connection.translated
     };
     for connection in ConntrackEntry::list(is_translated).map_err(io::Error::other)? {
         let ((client, service), (source, server)) = (connection.original, connection.translated);

@@ -45,23 +45,23 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub use self::fallback::{FallbackPlane, behind_fallback};
+pub use self::fallback::{FallbackPlane, delay_routes_until_builtin_applies};
 #[cfg(target_os = "linux")]
 pub use self::legacy_rules::LegacyRules;
 use crate::{
     haproxy::HaproxyConfig,
     kinds::{BuiltinPorts, DataPlaneKind},
 };
-use proxy::plane::{Planes, Predecessor, Report};
+use proxy::plane::{PlaneRunner, PreviousProxy, Report};
 
 /// Time for the data plane to serve the first routes. After it, the agent counts as started; the
 /// data plane has logged its error by then.
 const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long two data planes both serve a port, so that the old one can accept its last clients, and
 /// the new one can start the listeners that it has confirmed.
-const OVERLAP: Duration = Duration::from_millis(250);
+const PORT_HANDOVER_OVERLAP: Duration = Duration::from_millis(250);
 /// Interval of the attempts to detach BPF programs.
-const DETACH_INTERVAL: Duration = Duration::from_secs(2);
+const BPF_DETACH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The takeover from an earlier agent's data planes by those of this agent.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ pub struct Takeover {
     /// Data planes of this agent.
     pub kind: DataPlaneKind,
     /// The data planes' views and reports.
-    pub planes: Planes,
+    pub planes: PlaneRunner,
     /// Address of the services; `None` without a data plane.
     pub bind: Option<IpAddr>,
     /// Gossip port of the agent. It distinguishes agents in one network namespace.
@@ -77,7 +77,7 @@ pub struct Takeover {
     /// Settings of HAProxy.
     pub haproxy: HaproxyConfig,
     /// Publishes the state of the previous agent's proxy to the [`FallbackPlane`].
-    pub predecessor_tx: watch::Sender<Predecessor>,
+    pub predecessor_tx: watch::Sender<PreviousProxy>,
     /// Cancelled when the new data planes serve.
     pub ready: CancellationToken,
 }
@@ -85,7 +85,7 @@ pub struct Takeover {
 impl Takeover {
     /// Runs the takeover steps in the module documentation. `predecessor` finds the built-in proxy
     /// of an earlier agent.
-    pub async fn run(mut self, predecessor: impl Future<Output = Predecessor>) -> Option<()> {
+    pub async fn run(mut self, predecessor: impl Future<Output = PreviousProxy>) -> Option<()> {
         wait_for_routing(&mut self.planes.views_rx).await?;
         let view = self.planes.views_rx.borrow().clone();
         let is_builtin_alone = self.kind.builtin_ports() == BuiltinPorts::All;
@@ -93,11 +93,11 @@ impl Takeover {
             self.predecessor_tx.send_replace(predecessor.await);
             // Ignore a failure for now: the proxy process may still have the privilege that the
             // agent lacks.
-            let _ = self.detach_programs();
+            let _ = self.detach_bpf_programs();
         }
         let needs_numbers = !(is_builtin_alone && view.host.can_steer);
         if needs_numbers {
-            self.retire_haproxy();
+            self.stop_leftover_haproxy();
         }
         self.planes.ports_released.cancel();
 
@@ -107,28 +107,31 @@ impl Takeover {
                 .served
                 .as_ref()
                 .is_some_and(|served| served.is_absent);
-            report.serves(first) || is_absent || report.error.is_some()
+            report.serves_routes_version(first) || is_absent || report.error.is_some()
         };
         // Continue after a timeout too, since the agent itself works.
         let _ = timeout(FIRST_ROUTES_TIMEOUT, reports.wait_for_all(is_settled)).await;
         if !needs_numbers {
-            self.retire_haproxy();
+            self.stop_leftover_haproxy();
         }
         self.ready.cancel();
 
         // Leftover BPF programs are detached only now. They block no port, so they were left to
         // serve clients until the proxy had opened all ports.
-        let ((), ended) = tokio::join!(self.retire_programs(), self.hand_over_kept_ports(first));
+        let ((), ended) = tokio::join!(
+            self.detach_bpf_with_retries(),
+            self.hand_over_kept_ports(first)
+        );
         ended
     }
 
     /// Detaches the BPF programs that this agent does not drive, and reports a problem for as long
     /// as that fails.
-    async fn retire_programs(&self) {
+    async fn detach_bpf_with_retries(&self) {
         let mut reporter = Reporter::default();
-        while let Err(problem) = self.detach_programs() {
+        while let Err(problem) = self.detach_bpf_programs() {
             reporter.set([problem]);
-            sleep(DETACH_INTERVAL).await;
+            sleep(BPF_DETACH_RETRY_INTERVAL).await;
         }
     }
 
@@ -139,12 +142,12 @@ impl Takeover {
     /// There is no timeout: the built-in proxy keeps serving if HAProxy fails, Envoy has not
     /// started, or another process has the port.
     async fn hand_over_kept_ports(&self, routes: u64) -> Option<()> {
-        let Predecessor::Running(mut lent) = self.predecessor_tx.borrow().clone() else {
+        let PreviousProxy::Running(mut lent) = self.predecessor_tx.borrow().clone() else {
             return Some(());
         };
         let mut reports_rx = self.planes.reports.subscribe();
         while !lent.is_empty() {
-            let served = self.planes.reports.served();
+            let served = self.planes.reports.served_routes();
             let is_served = |port: &u16| {
                 served.routes >= routes && !served.missing_ports.contains(&(Protocol::Tcp, *port))
             };
@@ -152,15 +155,15 @@ impl Takeover {
                 reports_rx.changed().await.ok()?;
                 continue;
             }
-            sleep(OVERLAP).await;
+            sleep(PORT_HANDOVER_OVERLAP).await;
             lent.retain(|port, _| !is_served(port));
             self.predecessor_tx
-                .send_replace(Predecessor::Running(lent.clone()));
+                .send_replace(PreviousProxy::Running(lent.clone()));
         }
         Some(())
     }
 
-    fn detach_programs(&self) -> Result<(), Problem> {
+    fn detach_bpf_programs(&self) -> Result<(), Problem> {
         #[cfg(target_os = "linux")]
         if self.kind != DataPlaneKind::Kernel || !crate::kernel::can_detach() {
             crate::kernel::try_detach(self.gossip_port)?;
@@ -169,7 +172,7 @@ impl Takeover {
         Ok(())
     }
 
-    fn retire_haproxy(&self) {
+    fn stop_leftover_haproxy(&self) {
         // With no data plane configured, leave HAProxy running, as `haproxy-api` may control it.
         #[cfg(target_os = "linux")]
         if let Some(bind) = self.bind {

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use problem::{Problem, Reporter};
 use proxy::{
     builtin::BuiltinPlane,
-    calls::{CallSample, Histogram, ReadingContext},
+    calls::{CallSample, CounterReadContext, Histogram},
     plane::{Counters, Plane as _},
 };
 use sys::lock;
@@ -25,7 +25,8 @@ const LATE_REPLIES_MAX: usize = 8;
 /// Reads the call counters of a worker process over its control connection.
 #[derive(Debug)]
 pub(super) struct RemoteCounters {
-    /// Sends a request for counts to the worker; the value is [`ReadingContext::has_host_network`].
+    /// Sends a request for counts to the worker; the value is
+    /// [`CounterReadContext::has_host_network`].
     requests_tx: mpsc::Sender<bool>,
     replies_rx: tokio::sync::Mutex<mpsc::Receiver<CallSample>>,
     hang: Arc<Mutex<Reporter>>,
@@ -39,7 +40,7 @@ pub(super) struct ReplySender {
 }
 
 impl ReplySender {
-    pub(super) fn receive(&self, readout: CallSample) {
+    pub(super) fn deliver(&self, readout: CallSample) {
         lock(&self.hang).set([]);
         let _ = self.replies_tx.try_send(readout);
     }
@@ -71,7 +72,7 @@ impl RemoteCounters {
 impl Counters for RemoteCounters {
     fn take_calls<'a>(
         &'a self,
-        reading: ReadingContext<'a>,
+        reading: CounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallSample, String>> {
         Box::pin(async move {
             let mut replies_rx = self.replies_rx.lock().await;
@@ -115,21 +116,21 @@ fn without_gauges(mut readout: CallSample) -> CallSample {
 
 #[cfg(test)]
 mod tests {
-    use proxy::calls::Calls;
+    use proxy::calls::SourceCallCounts;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn late_reply_adds_its_calls_but_not_its_open_connections() {
         let (counters, mut requests_rx, replies) = RemoteCounters::new();
-        let reading = ReadingContext {
+        let reading = CounterReadContext {
             routes: &routes::Routes::default(),
             has_host_network: true,
         };
-        let calls = |total, open| Calls {
+        let calls = |total, open| SourceCallCounts {
             total,
             open,
-            ..Calls::default()
+            ..SourceCallCounts::default()
         };
         counters.take_calls(reading).await.unwrap_err();
         let mut reply = async |calls| {
@@ -138,7 +139,7 @@ mod tests {
                 calls: vec![calls],
                 ..CallSample::default()
             };
-            replies.receive(readout);
+            replies.deliver(readout);
         };
         reply(calls(5, 2)).await;
         let (taken, ()) = tokio::join!(counters.take_calls(reading), reply(calls(1, 2)));

@@ -24,7 +24,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
 
 use super::{
-    OWN_EXECUTABLE, Settings, THREADS_VARIABLE, build_id,
+    OWN_EXECUTABLE, Settings, TOKIO_THREADS_ENV_VAR, build_id,
     calls::{RemoteCounters, ReplySender, with_unresponsive_remedy},
     gossip_port,
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
@@ -32,7 +32,7 @@ use super::{
 };
 use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
-    plane::Predecessor,
+    plane::PreviousProxy,
     plane::{Counters, NextCheck, Plane, Report},
 };
 use routes::{Routes, View};
@@ -45,7 +45,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(50);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Time for a worker to exit after the drain deadline of its connections.
-const STOP_MARGIN: Duration = Duration::from_secs(1);
+const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of bytes of a failed worker's stderr to include in the error.
 const STDERR_BYTES_MAX: u64 = 4096;
 
@@ -135,22 +135,26 @@ impl Plane for WorkerPlane {
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         self.view = Some(view.clone());
         let shutdown = self.shutdown.clone();
-        shutdown.run_until_cancelled(self.synchronize()).await?
+        shutdown
+            .run_until_cancelled(self.connect_and_send_routes())
+            .await?
     }
 
-    async fn check(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheck {
         if let ProxyState::InAgent(proxy, _) = &mut self.state {
-            return proxy.check().await;
+            return proxy.check_and_repair().await;
         }
         let shutdown = self.shutdown.clone();
-        shutdown.run_until_cancelled(self.synchronize()).await?
+        shutdown
+            .run_until_cancelled(self.connect_and_send_routes())
+            .await?
     }
 
-    async fn end(self, leaving: bool) {
+    async fn shut_down(self, leaving: bool) {
         match self.state {
-            ProxyState::InAgent(proxy, _) => proxy.end(leaving).await,
+            ProxyState::InAgent(proxy, _) => proxy.shut_down(leaving).await,
             ProxyState::Up(mut connection) if leaving => {
-                let limit = self.settings.options.limits.drain_deadline + STOP_MARGIN;
+                let limit = self.settings.options.limits.drain_deadline + EXIT_GRACE_PERIOD;
                 let is_stopping = write(&mut connection.to, &ToWorker::Stop).await.is_ok();
                 if is_stopping && timeout(limit, connection.receiver).await.is_err() {
                     warn!("the proxy process has not exited in time");
@@ -175,10 +179,10 @@ impl Plane for WorkerPlane {
         self.counters.clone()
     }
 
-    async fn event(&mut self) -> NextCheck {
+    async fn wait_for_event(&mut self) -> NextCheck {
         match &mut self.state {
             ProxyState::Down(_) => std::future::pending().await,
-            ProxyState::InAgent(proxy, _) => proxy.event().await,
+            ProxyState::InAgent(proxy, _) => proxy.wait_for_event().await,
             ProxyState::Up(connection) => {
                 tokio::select! {
                     changed = connection.status_rx.changed() => {
@@ -217,12 +221,12 @@ impl WorkerPlane {
     }
 
     /// Connects to a worker if necessary, and sends it the changes of the routes.
-    async fn synchronize(&mut self) -> NextCheck {
-        if matches!(self.state, ProxyState::Down(_)) && self.restarts.pending().is_none() {
+    async fn connect_and_send_routes(&mut self) -> NextCheck {
+        if matches!(self.state, ProxyState::Down(_)) && self.restarts.pending_deadline().is_none() {
             self.state = self.connect().await;
         }
         match &mut self.state {
-            ProxyState::Down(_) => self.restarts.pending(),
+            ProxyState::Down(_) => self.restarts.pending_deadline(),
             ProxyState::InAgent(proxy, _) => proxy.apply(self.view.as_ref()?).await,
             ProxyState::Up(WorkerConnection {
                 to, sent, request, ..
@@ -256,7 +260,12 @@ impl WorkerPlane {
                 let (status_tx, status_rx) = watch::channel(Arc::default());
                 let (counters, requests_rx, replies) = RemoteCounters::new();
                 self.counters = Some(Arc::new(counters));
-                let receiver = sys::task::spawn(receive(from, self.write_log, status_tx, replies));
+                let receiver = sys::task::spawn(receive_worker_messages(
+                    from,
+                    self.write_log,
+                    status_tx,
+                    replies,
+                ));
                 ProxyState::Up(WorkerConnection {
                     to,
                     sent: None,
@@ -272,7 +281,7 @@ impl WorkerPlane {
                 self.counters = proxy.counters();
                 let tunnels = sys::task::spawn(gossip_port::serve(
                     settings.gossip_port,
-                    proxy.acceptor(),
+                    proxy.tunnel_acceptor(),
                     drop,
                 ));
                 ProxyState::InAgent(proxy.into(), AbortOnDropHandle::new(tunnels))
@@ -296,13 +305,13 @@ impl WorkerPlane {
 
 /// Finds the worker of an earlier agent, and returns its open ports. Stops it instead unless
 /// `is_needed`.
-pub async fn find_predecessor(gossip_port: u16, is_needed: bool) -> Predecessor {
+pub async fn find_predecessor(gossip_port: u16, is_needed: bool) -> PreviousProxy {
     if !is_needed {
-        stop_previous(gossip_port).await;
-        return Predecessor::Absent;
+        stop_previous_worker(gossip_port).await;
+        return PreviousProxy::Absent;
     }
     let Ok(stream) = socket::connect(&socket::name(gossip_port)) else {
-        return Predecessor::Absent;
+        return PreviousProxy::Absent;
     };
     let first_status = async {
         let mut status = PlaneStatus::default();
@@ -317,14 +326,14 @@ pub async fn find_predecessor(gossip_port: u16, is_needed: bool) -> Predecessor 
         .ports
         .iter()
         .filter(|(_, port)| port.listen == ListenState::Listening);
-    Predecessor::Running(
+    PreviousProxy::Running(
         open.map(|(number, port)| (*number, port.interception_mode()))
             .collect(),
     )
 }
 
 /// Stops the running worker, and waits until its ports are free.
-async fn stop_previous(gossip_port: u16) {
+async fn stop_previous_worker(gossip_port: u16) {
     let Ok(stream) = socket::connect(&socket::name(gossip_port)) else {
         return;
     };
@@ -391,7 +400,7 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
                 Err(DriverError::Timeout) => return Err(DriverError::Timeout),
                 Err(error) => {
                     warn!(%error, "cannot replace the running proxy");
-                    stop_previous(settings.gossip_port).await;
+                    stop_previous_worker(settings.gossip_port).await;
                     start_worker(settings, socket::listen(&name)?, WorkerRole::Fresh).await?;
                 }
             }
@@ -452,7 +461,7 @@ async fn start_worker(
     let mut child = command
         // Pass only the thread count: the agent's other variables may contain secrets.
         .env_clear()
-        .envs(std::env::var_os(THREADS_VARIABLE).map(|value| (THREADS_VARIABLE, value)))
+        .envs(std::env::var_os(TOKIO_THREADS_ENV_VAR).map(|value| (TOKIO_THREADS_ENV_VAR, value)))
         .current_dir("/")
         .stdin(Stdio::from(stdin))
         .stdout(Stdio::null())
@@ -481,7 +490,7 @@ async fn start_worker(
 }
 
 /// Receives status, calls and log lines until the connection fails.
-async fn receive(
+async fn receive_worker_messages(
     mut from: OwnedReadHalf,
     write_log: fn(&str),
     status_tx: watch::Sender<Arc<PlaneStatus>>,
@@ -493,7 +502,7 @@ async fn receive(
                 status_tx.send_modify(|status| change.apply(Arc::make_mut(status)));
             }
             Ok(FromWorker::Log(line)) => write_log(&line),
-            Ok(FromWorker::Calls(calls)) => replies.receive(calls),
+            Ok(FromWorker::Calls(calls)) => replies.deliver(calls),
             Ok(FromWorker::Hello(_) | FromWorker::HandOver(_)) => {}
             Err(error) => return error,
         }

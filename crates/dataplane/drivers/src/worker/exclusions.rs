@@ -18,10 +18,10 @@ use std::{
 };
 
 use catalog::{Timestamp, TunnelTrust};
-use net::{connections, port_owner::processes};
+use net::{connections, port_owner::process_ids};
 use routes::{Routes, View};
 use rustix::process::{Pid, Signal, kill_process};
-use sys::{log::repeated_failure::RepeatedFailure, task::blocking};
+use sys::{log::repeated_failure::RepeatedFailure, task::run_blocking_work};
 use tokio::{io::AsyncReadExt as _, net::UnixStream, sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -44,7 +44,7 @@ fn socket_name(gossip_port: u16) -> String {
 }
 
 /// Runs in a replaced worker: applies the exclusions sent by all later workers, for ever.
-pub(super) async fn follow(gossip_port: u16, acceptor: TunnelAcceptor) {
+pub(super) async fn receive_exclusions(gossip_port: u16, acceptor: TunnelAcceptor) {
     loop {
         let stream = socket::connect(&socket_name(gossip_port)).ok();
         if let Some(Ok(mut stream)) = stream.map(UnixStream::from_std) {
@@ -59,7 +59,7 @@ pub(super) async fn follow(gossip_port: u16, acceptor: TunnelAcceptor) {
 /// Runs in the current worker until `end`. Tells replaced workers about expelled hosts and expired
 /// invitations, and stops those too old to be told. Call it before the first route update, while
 /// `views_rx` still holds the routes inherited from the previous worker.
-pub(super) fn enforce(
+pub(super) fn enforce_on_replaced_workers(
     gossip_port: u16,
     mut views_rx: watch::Receiver<Arc<View>>,
     end: CancellationToken,
@@ -74,7 +74,7 @@ pub(super) fn enforce(
         loop {
             if listener.is_none() {
                 listener = socket::listen(&socket_name(gossip_port))
-                    .and_then(socket::adopt)
+                    .and_then(socket::into_tokio_listener)
                     .ok();
             }
             let tunnels = views_rx.borrow_and_update().routes.tunnels.clone();
@@ -90,7 +90,7 @@ pub(super) fn enforce(
                     },
                     can_notify: listener.is_some() || started.elapsed() < SOCKET_GRACE_PERIOD,
                 };
-                blocking(move || search.stop_unnotified_workers()).await;
+                run_blocking_work(move || search.stop_unnotified_workers()).await;
             }
             let accepting =
                 async { Some(socket::accept_trusted(listener.as_ref()?, &mut failure).await) };
@@ -223,7 +223,7 @@ impl OldWorkerScan {
                 && fs::read(format!("/proc/{process}/cmdline"))
                     .is_ok_and(|command| self.is_unnotified_worker(&command))
         };
-        for process in processes().filter(untold) {
+        for process in process_ids().filter(untold) {
             if !connections::ports_of_process(process).iter().any(is_tunnel) {
                 continue;
             }

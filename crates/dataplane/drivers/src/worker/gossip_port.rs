@@ -46,8 +46,8 @@ const LISTENER_HOLD_TIME: Duration = Duration::from_secs(120);
 /// Time for a worker to respond, and to start.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff between attempts to reach a worker, to open its socket, or to accept.
-const RETRY_MIN: Duration = Duration::from_millis(5);
-const RETRY_MAX: Duration = Duration::from_millis(200);
+const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Message {
@@ -82,7 +82,7 @@ pub struct GossipPort {
 
 impl GossipPort {
     /// Takes the port back from a running worker. Returns the listener, if the worker had it.
-    pub async fn reclaim(address: SocketAddr) -> (Self, Option<StdTcpListener>) {
+    pub async fn reclaim_from_worker(address: SocketAddr) -> (Self, Option<StdTcpListener>) {
         let connection = match StdTcpListener::bind(address).map(drop) {
             // The port is free, so skip the worker: if it hung, it would delay the start.
             Ok(()) => None,
@@ -97,14 +97,14 @@ impl GossipPort {
             is_shared: false,
             keys: Vec::new(),
             sent_keys: Vec::new(),
-            retries: Backoff::new(RETRY_MIN, RETRY_MAX),
+            retries: Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX),
         };
         (port, listener)
     }
 
     /// Passes accepted tunnels to the worker, and shares the `listener` with it, until gossip
     /// stops.
-    pub async fn share(
+    pub async fn share_with_worker(
         mut self,
         listener: StdTcpListener,
         mut tunnels_rx: mpsc::Receiver<TcpStream>,
@@ -169,7 +169,7 @@ impl GossipPort {
                 if !is_needed {
                     return Ok(());
                 }
-                if let Some(retry) = self.retries.pending() {
+                if let Some(retry) = self.retries.pending_deadline() {
                     return Err(retry);
                 }
                 // A worker closes the listener whenever an agent connects, and this may be another
@@ -253,10 +253,10 @@ async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> 
 
 /// The worker's side: passes tunnels to `acceptor` and keys to `set_keys`, for ever.
 pub(super) async fn serve(port: u16, acceptor: TunnelAcceptor, set_keys: impl Fn(Vec<TunnelKey>)) {
-    let mut retries = Backoff::new(RETRY_MIN, RETRY_MAX);
+    let mut retries = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
     // Retry, as the previous worker holds the socket for a moment after the handover.
     let entrance = loop {
-        match socket::listen(&socket_name(port)).and_then(socket::adopt) {
+        match socket::listen(&socket_name(port)).and_then(socket::into_tokio_listener) {
             Ok(entrance) => break entrance,
             Err(_) => sleep_until(retries.next_deadline()).await,
         }
@@ -322,7 +322,7 @@ async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &TunnelAccepto
         loop {
             match own.accept().await {
                 Ok((tunnel, _)) => acceptor.accept(tunnel).await,
-                Err(_) => tokio::time::sleep(RETRY_MIN).await,
+                Err(_) => tokio::time::sleep(RETRY_BACKOFF_MIN).await,
             }
         }
     };

@@ -131,13 +131,13 @@ pub(super) fn wait_until_successor_serves(mut stream: &UnixStream) {
 
 /// Returns whether a request routed by `inherited` could reach an instance that is no longer in
 /// `current`.
-pub(super) fn is_outdated(inherited: &Routes, current: &Routes) -> bool {
+pub(super) fn are_inherited_routes_outdated(inherited: &Routes, current: &Routes) -> bool {
     let mut by_port = inherited.by_port.iter();
     by_port.any(|(port, old)| has_lost_instance(old, current.by_port.get(port).map(AsRef::as_ref)))
         || !inherited
             .retained_instances
             .is_subset(&current.retained_instances)
-        || has_moved_home(inherited, current)
+        || has_data_home_moved(inherited, current)
         || inherited.named.iter().any(|(name, service)| {
             let new = |port| current.named.get(name)?.route(port);
             service
@@ -149,7 +149,7 @@ pub(super) fn is_outdated(inherited: &Routes, current: &Routes) -> bool {
 
 /// Returns whether a stateful service's home (the host that holds its data) has changed, so that a
 /// connection routed by `inherited` could reach an outdated copy of the data.
-pub(super) fn has_moved_home(inherited: &Routes, current: &Routes) -> bool {
+pub(super) fn has_data_home_moved(inherited: &Routes, current: &Routes) -> bool {
     !inherited.homes.is_subset(&current.homes)
 }
 
@@ -162,20 +162,20 @@ fn has_lost_instance(old: &Route, new: Option<&Route>) -> bool {
 }
 
 /// Tells the previous worker that its routes are out of date.
-pub(super) fn report_outdated(mut stream: &UnixStream) {
+pub(super) fn report_routes_outdated(mut stream: &UnixStream) {
     // Ignore errors: the previous worker may have exited.
     let _ = stream.write_all(&[1]);
 }
 
 /// Blocks until this worker's routes are out of date. Returns `false` if the new worker closes the
 /// stream instead, as those of earlier releases do.
-pub(super) fn wait_until_outdated(mut stream: &UnixStream) -> bool {
+pub(super) fn wait_until_routes_outdated(mut stream: &UnixStream) -> bool {
     stream.read_exact(&mut [0]).is_ok()
 }
 
 /// Tells the previous worker that a stateful service's data has moved to another host. Call it
-/// after [`report_outdated`].
-pub(super) fn report_moved_home(mut stream: &UnixStream) {
+/// after [`report_routes_outdated`].
+pub(super) fn report_data_home_moved(mut stream: &UnixStream) {
     // Ignore errors: the previous worker may have exited, or be of an earlier release that has
     // stopped reading.
     let _ = stream.write_all(&[2]);
@@ -183,7 +183,7 @@ pub(super) fn report_moved_home(mut stream: &UnixStream) {
 
 /// Blocks until the new worker reports that a stateful service's data has moved to another host, or
 /// until it exits and can no longer report that.
-pub(super) fn wait_until_home_moves(mut stream: &UnixStream) {
+pub(super) fn wait_until_data_home_moves(mut stream: &UnixStream) {
     let _ = stream.read_exact(&mut [0]);
 }
 

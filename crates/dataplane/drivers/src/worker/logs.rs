@@ -10,7 +10,7 @@ use std::{
 use tokio::sync::Notify;
 
 /// Maximum number of queued lines; the oldest are dropped.
-const LINES_MAX: usize = 256;
+const QUEUED_LINES_MAX: usize = 256;
 
 /// Log output of a worker. Clones share the lines.
 #[derive(Debug, Clone, Default)]
@@ -36,7 +36,7 @@ impl io::Write for LogQueue {
     /// Queues one event, as the formatter writes one event at a time.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut lines = sys::lock(&self.lines);
-        if lines.len() == LINES_MAX {
+        if lines.len() == QUEUED_LINES_MAX {
             lines.pop_front();
         }
         lines.push_back(String::from_utf8_lossy(bytes).into_owned());
@@ -63,7 +63,7 @@ mod tests {
         let waiting = tokio::spawn(async move { reader.next().await });
         logs.write_all(b"first\n").unwrap();
         assert_eq!(waiting.await.unwrap(), "first\n");
-        for number in 0..=LINES_MAX {
+        for number in 0..=QUEUED_LINES_MAX {
             logs.write_all(number.to_string().as_bytes()).unwrap();
         }
         assert_eq!(logs.next().await, "1");

@@ -77,7 +77,7 @@ pub(super) struct Hello {
 /// [`Routes::vacant`] as a list, since JSON keys must be strings.
 type VacantPorts = Vec<(PortKey, PortPlacement)>;
 
-fn vacant_list(routes: &Routes) -> VacantPorts {
+fn list_vacant_ports(routes: &Routes) -> VacantPorts {
     Vec::from_iter(BTreeMap::clone(&routes.vacant))
 }
 
@@ -128,7 +128,7 @@ impl HandoverState {
             scrapes: routes.scrapes.clone(),
             lasting: routes.retained_instances.clone(),
             homes: routes.homes.clone(),
-            vacant: vacant_list(routes),
+            vacant: list_vacant_ports(routes),
             ..Self::default()
         }
     }
@@ -230,7 +230,7 @@ impl RoutesChange {
             host: new.host,
             number: new.number,
             tunnels: (old.is_none() || before.tunnels != new.tunnels).then(|| new.tunnels.clone()),
-            vacant: (old.is_none() || before.vacant != new.vacant).then(|| vacant_list(new)),
+            vacant: (old.is_none() || before.vacant != new.vacant).then(|| list_vacant_ports(new)),
         }
     }
 
@@ -357,7 +357,7 @@ pub(super) fn encode_frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
     serde_json::to_writer(&mut bytes, message)?;
     let length = bytes.len() - 4;
     if length > FRAME_BYTES_MAX {
-        return Err(too_long(length));
+        return Err(frame_too_long_error(length));
     }
     let length = u32::try_from(length).map_err(io::Error::other)?;
     bytes[..4].copy_from_slice(&length.to_be_bytes());
@@ -371,12 +371,12 @@ pub(super) fn encode_frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
 pub(super) fn decode_frame_length(head: [u8; 4]) -> io::Result<usize> {
     let length = usize::try_from(u32::from_be_bytes(head)).unwrap_or(usize::MAX);
     if length > FRAME_BYTES_MAX {
-        return Err(too_long(length));
+        return Err(frame_too_long_error(length));
     }
     Ok(length)
 }
 
-fn too_long(length: usize) -> io::Error {
+fn frame_too_long_error(length: usize) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         format!("a frame of {length} bytes; at most {FRAME_BYTES_MAX} are allowed"),

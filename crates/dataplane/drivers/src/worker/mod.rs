@@ -51,7 +51,7 @@ use sys::log::log_format::LogFormat;
 /// Binary of this process, even if its file has been replaced meanwhile.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
 /// Tokio's variable for the number of threads. `SIDECAR_PROXY_THREADS` overrides it.
-const THREADS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
+const TOKIO_THREADS_ENV_VAR: &str = "TOKIO_WORKER_THREADS";
 
 /// Settings of a worker, fixed at its start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -93,7 +93,9 @@ fn messages_keep_every_field_that_released_versions_require() {
 /// `tests/vectors/worker`.
 #[test]
 fn handover_and_status_of_a_host_in_a_cluster_survive() {
-    release_fixtures::assert_messages_survive::<FromWorker>(release_fixtures::lines("proxy.jsonl"));
+    release_fixtures::assert_messages_survive::<FromWorker>(release_fixtures::fixture_lines(
+        "proxy.jsonl",
+    ));
 }
 
 #[test]

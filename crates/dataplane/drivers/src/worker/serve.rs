@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Level, info, warn};
 
 use super::{
-    Settings, THREADS_VARIABLE,
+    Settings, TOKIO_THREADS_ENV_VAR,
     driver::worker_hello,
     exclusions, gossip_port, handover,
     logs::LogQueue,
@@ -38,9 +38,11 @@ use super::{
 };
 use crate::kernel;
 use proxy::{
-    builtin::{BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus, TunnelAcceptor},
+    builtin::{
+        BuiltinPlane, CallMeterRegistry, ListenerHandover, Listeners, PlaneStatus, TunnelAcceptor,
+    },
     calls::CallSample,
-    plane::Planes,
+    plane::PlaneRunner,
 };
 use routes::View;
 use sys::log::repeated_failure::RepeatedFailure;
@@ -87,7 +89,7 @@ pub fn run(
         let worker = Worker::start(settings, state, inherited, logs);
         let informer =
             previous.map(|previous| sys::task::spawn(worker.notify_previous_worker(previous)));
-        let control = socket::adopt(control)?;
+        let control = socket::into_tokio_listener(control)?;
         let null = std::fs::File::options()
             .read(true)
             .write(true)
@@ -113,7 +115,7 @@ pub fn run(
 /// costs about a tenth of the instructions of a small request.
 fn build_runtime(threads: Option<NonZeroUsize>) -> io::Result<Runtime> {
     let threads = threads
-        .or_else(|| std::env::var(THREADS_VARIABLE).ok()?.parse().ok())
+        .or_else(|| std::env::var(TOKIO_THREADS_ENV_VAR).ok()?.parse().ok())
         .or_else(|| thread::available_parallelism().ok());
     match threads.map_or(1, NonZeroUsize::get) {
         1 => Builder::new_current_thread().enable_all().build(),
@@ -149,7 +151,7 @@ struct AgentSession {
     logs: LogQueue,
     views_tx: watch::Sender<Arc<View>>,
     status_rx: watch::Receiver<Arc<PlaneStatus>>,
-    meters: Meters,
+    meters: CallMeterRegistry,
     /// Stops the worker.
     stop: CancellationToken,
 }
@@ -188,18 +190,19 @@ impl Worker {
             stop: stop.clone(),
         };
         let plane = BuiltinPlane::new(&settings.options, settings.bind, Some(handover));
-        let mut planes = Planes::new(views_rx, stop.child_token());
+        let mut planes = PlaneRunner::new(views_rx, stop.child_token());
         planes.leaving = stop.clone();
         planes.reports_problems = false;
         let keys_tx = views_tx.clone();
-        let tunnels = gossip_port::serve(settings.gossip_port, plane.acceptor(), move |keys| {
-            keys_tx.send_modify(|view| {
-                let routes = Arc::make_mut(&mut Arc::make_mut(view).routes);
-                Arc::make_mut(&mut routes.tunnels).keys = keys;
+        let tunnels =
+            gossip_port::serve(settings.gossip_port, plane.tunnel_acceptor(), move |keys| {
+                keys_tx.send_modify(|view| {
+                    let routes = Arc::make_mut(&mut Arc::make_mut(view).routes);
+                    Arc::make_mut(&mut routes.tunnels).keys = keys;
+                });
             });
-        });
         sys::task::spawn(planes.shutdown.clone().run_until_cancelled_owned(tunnels));
-        let enforcing = exclusions::enforce(
+        let enforcing = exclusions::enforce_on_replaced_workers(
             settings.gossip_port,
             views_tx.subscribe(),
             planes.shutdown.clone(),
@@ -215,7 +218,7 @@ impl Worker {
                 meters: plane.meters(),
                 stop,
             },
-            acceptor: plane.acceptor(),
+            acceptor: plane.tunnel_acceptor(),
             plane: sys::task::spawn(planes.drive(plane)),
             end: planes.shutdown,
             listeners_rx,
@@ -236,21 +239,22 @@ impl Worker {
             // The data plane publishes its first status once it has applied the inherited routes.
             drop(status_rx.wait_for(|status| status.process.is_some()).await);
             handover::report_serving(&previous);
-            let outdated =
-                views_rx.wait_for(|view| handover::is_outdated(&inherited, &view.routes));
+            let outdated = views_rx
+                .wait_for(|view| handover::are_inherited_routes_outdated(&inherited, &view.routes));
             drop(end.run_until_cancelled(outdated).await);
-            handover::report_outdated(&previous);
+            handover::report_routes_outdated(&previous);
             if inherited.homes.is_empty() {
                 return;
             }
-            let has_moved = |view: &Arc<View>| handover::has_moved_home(&inherited, &view.routes);
+            let has_moved =
+                |view: &Arc<View>| handover::has_data_home_moved(&inherited, &view.routes);
             tokio::select! {
                 true = async { views_rx.wait_for(has_moved).await.is_ok() } => {}
                 // This worker has been replaced too, and its successor has reported the move.
                 () = home_moved.cancelled() => {}
                 _ = handover::wait_for_previous_exit(&previous) => return,
             }
-            handover::report_moved_home(&previous);
+            handover::report_data_home_moved(&previous);
         }
     }
 
@@ -287,7 +291,10 @@ impl Worker {
         let listeners = self.listeners_rx.await.unwrap_or_default();
         // Subscribe to the next worker's list of excluded tunnel peers only now. Earlier, the data
         // plane's last route update could have overwritten that list.
-        sys::task::spawn(exclusions::follow(self.session.gossip_port, self.acceptor));
+        sys::task::spawn(exclusions::receive_exclusions(
+            self.session.gossip_port,
+            self.acceptor,
+        ));
         let routes = self.session.views_tx.borrow().routes.clone();
         let state = HandoverState::from_routes(&routes);
         let (stream, control) = (stream.into_std()?, control.into_std()?);
@@ -299,10 +306,10 @@ impl Worker {
             drop((control, listeners));
             handover::wait_until_successor_serves(&stream);
             self.successor_serving.cancel();
-            if handover::wait_until_outdated(&stream) {
+            if handover::wait_until_routes_outdated(&stream) {
                 self.outdated.cancel();
             }
-            handover::wait_until_home_moves(&stream);
+            handover::wait_until_data_home_moves(&stream);
             self.home_moved.cancel();
         });
         Ok(self.plane.await?)
@@ -340,7 +347,7 @@ impl AgentSession {
         // stream.
         let end = CancellationToken::new();
         // Discard the calls counted before this agent connected, which would look like a spike.
-        self.meters.take(false);
+        self.meters.take_sample(false);
         let (calls_tx, calls_rx) = mpsc::channel(1);
         let commands = async {
             let _ends_updates = end.clone().drop_guard();
@@ -383,7 +390,7 @@ impl AgentSession {
                 }
                 Ok(ToWorker::TakeCalls { has_host_network }) => {
                     if let Ok(reply) = calls_tx.try_reserve() {
-                        reply.send(self.meters.take(has_host_network));
+                        reply.send(self.meters.take_sample(has_host_network));
                     }
                 }
                 Ok(ToWorker::KeepPrograms) => keeps_programs = true,

@@ -15,7 +15,7 @@ use sys::log::repeated_failure::RepeatedFailure;
 use tracing::warn;
 
 /// Maximum number of pending connections. Agents connect one after the other, rarely two at a time.
-const BACKLOG: i32 = 8;
+const LISTEN_BACKLOG: i32 = 8;
 /// Delay after a failed accept.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Error of the control socket.
@@ -38,7 +38,7 @@ pub(super) fn name(gossip_port: u16) -> String {
     format!("sidecar-proxy-{gossip_port}")
 }
 
-fn address(name: &str) -> io::Result<SockAddr> {
+fn abstract_address(name: &str) -> io::Result<SockAddr> {
     SockAddr::unix(format!("\0{name}"))
 }
 
@@ -55,7 +55,7 @@ pub(super) fn connect(name: &str) -> Result<UnixStream, SocketError> {
     // With a full backlog the connection fails instead of blocking.
     socket.set_nonblocking(true).map_err(other)?;
     socket
-        .connect(&address(name).map_err(other)?)
+        .connect(&abstract_address(name).map_err(other)?)
         .map_err(other)?;
     let stream = UnixStream::from(OwnedFd::from(socket));
     match peer_uid(&stream).map_err(other)? {
@@ -78,13 +78,13 @@ pub(super) fn is_running(gossip_port: u16) -> bool {
 /// Opens the control socket for a new worker.
 pub(super) fn listen(name: &str) -> io::Result<OwnedFd> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    socket.bind(&address(name)?)?;
-    socket.listen(BACKLOG)?;
+    socket.bind(&abstract_address(name)?)?;
+    socket.listen(LISTEN_BACKLOG)?;
     Ok(socket.into())
 }
 
 /// Registers a listening socket with the runtime.
-pub(super) fn adopt(socket: OwnedFd) -> io::Result<tokio::net::UnixListener> {
+pub(super) fn into_tokio_listener(socket: OwnedFd) -> io::Result<tokio::net::UnixListener> {
     let socket = UnixListener::from(socket);
     socket.set_nonblocking(true)?;
     tokio::net::UnixListener::from_std(socket)

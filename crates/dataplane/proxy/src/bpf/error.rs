@@ -148,7 +148,7 @@ impl KernelError {
     }
 
     /// Classifies an error of the BPF loader by the OS error in its chain of causes.
-    fn of_loader(error: &(dyn Error + 'static)) -> Self {
+    fn from_loader_error(error: &(dyn Error + 'static)) -> Self {
         let mut messages = Vec::new();
         let mut is_denied = false;
         let mut next = Some(error);
@@ -171,7 +171,7 @@ impl KernelError {
         }
         let messages = messages.join(": ");
         if is_denied {
-            locked_memory_kib().map_or(Self::NotPermitted(messages), Self::LockedMemory)
+            memlock_limit_kib().map_or(Self::NotPermitted(messages), Self::LockedMemory)
         } else {
             Self::Rejected(messages)
         }
@@ -180,7 +180,7 @@ impl KernelError {
 
 /// Limit of locked memory, if the kernel applies it to maps and the process has the capabilities to
 /// create them.
-pub fn locked_memory_kib() -> Option<u64> {
+pub fn memlock_limit_kib() -> Option<u64> {
     let effective = capabilities(None).ok()?.effective;
     let is_capable = effective.intersects(CapabilitySet::SYS_ADMIN | CapabilitySet::BPF)
         && effective.contains(CapabilitySet::NET_ADMIN);
@@ -193,7 +193,7 @@ macro_rules! from_loader {
     ($($error:ty),*) => {
         $(impl From<$error> for KernelError {
             fn from(error: $error) -> Self {
-                Self::of_loader(&error)
+                Self::from_loader_error(&error)
             }
         })*
     };

@@ -7,11 +7,11 @@ use std::net::IpAddr;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub use self::error::{KernelError, locked_memory_kib};
+pub use self::error::{KernelError, memlock_limit_kib};
 
 /// Raises `RLIMIT_MEMLOCK`, which BPF maps count against before Linux 5.11. Exceeding the hard
 /// limit needs a privilege.
-pub fn raise_locked_memory() {
+pub fn raise_memlock_limit() {
     for maximum in [getrlimit(Resource::Memlock).maximum, None] {
         let current = maximum;
         let _ = setrlimit(Resource::Memlock, Rlimit { current, maximum });

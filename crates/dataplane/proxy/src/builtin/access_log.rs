@@ -22,11 +22,11 @@ use super::served_port::ServedPort;
 use sys::log::repeated_failure::RepeatedFailure;
 
 /// Maximum number of queued lines. When the queue is full, new lines are dropped and counted.
-const LINES_MAX: usize = 16_384;
+const QUEUED_LINES_MAX: usize = 16_384;
 /// Maximum logged length of a path, in characters.
-const PATH_LOGGED_MAX: usize = 1024;
+const LOGGED_PATH_CHARS_MAX: usize = 1024;
 /// Buffer size in bytes at which buffered lines are written to the file.
-const BUFFER_BYTES: usize = 8 * 1024;
+const FLUSH_THRESHOLD_BYTES: usize = 8 * 1024;
 /// Interval at which lines are flushed, and at which the writer checks whether the file was moved.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -86,7 +86,7 @@ impl AccessRecord {
             client,
             protocol: protocol.to_owned(),
             method: method.to_owned(),
-            path: path.chars().take(PATH_LOGGED_MAX).collect(),
+            path: path.chars().take(LOGGED_PATH_CHARS_MAX).collect(),
             status: None,
             endpoint: None,
             attempts: 0,
@@ -111,7 +111,7 @@ impl AccessRecord {
         endpoint: Option<Destination>,
         attempts: u32,
     ) {
-        let after = millis(self.started.elapsed());
+        let after = rounded_millis(self.started.elapsed());
         if let Some(line) = &mut self.line {
             line.status = Some(status);
             line.endpoint = endpoint.map(|endpoint| endpoint.to_string());
@@ -124,7 +124,7 @@ impl AccessRecord {
 impl Drop for AccessRecord {
     fn drop(&mut self) {
         if let Some(mut line) = self.line.take() {
-            line.duration_ms = millis(self.started.elapsed());
+            line.duration_ms = rounded_millis(self.started.elapsed());
             line.response_bytes = self.bytes;
             line.complete = self.is_complete;
             if self.log.lines_tx.try_send(line).is_err() {
@@ -134,7 +134,7 @@ impl Drop for AccessRecord {
     }
 }
 
-fn millis(duration: Duration) -> f64 {
+fn rounded_millis(duration: Duration) -> f64 {
     // Three decimal places: microseconds.
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
@@ -145,8 +145,8 @@ impl AccessLog {
     /// # Errors
     /// When the file cannot be opened.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let file = append_to(path)?;
-        let (lines_tx, lines_rx) = sync_channel(LINES_MAX);
+        let file = open_for_append(path)?;
+        let (lines_tx, lines_rx) = sync_channel(QUEUED_LINES_MAX);
         let path = path.to_owned();
         let dropped = Arc::new(AtomicU64::new(0));
         let counter = dropped.clone();
@@ -157,12 +157,12 @@ impl AccessLog {
     }
 
     /// Number of dropped lines.
-    pub(super) fn dropped(&self) -> u64 {
+    pub(super) fn dropped_lines(&self) -> u64 {
         self.dropped.load(Relaxed)
     }
 }
 
-fn append_to(path: &Path) -> io::Result<File> {
+fn open_for_append(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).open(path)
 }
 
@@ -185,7 +185,7 @@ fn run_writer(path: &Path, file: File, lines_rx: &Receiver<AccessLine>, dropped:
             flushed = now;
             outcome = outcome.and_then(|()| writer.flush());
             if !is_over && !is_same_file(path, &writer.file) {
-                match append_to(path) {
+                match open_for_append(path) {
                     Ok(file) => writer.file = file,
                     Err(error) => outcome = Err(error),
                 }
@@ -231,7 +231,7 @@ struct LineWriter<F> {
 
 impl<F: LogFile> LineWriter<F> {
     fn new(file: F) -> Self {
-        let buffer = Vec::with_capacity(BUFFER_BYTES);
+        let buffer = Vec::with_capacity(FLUSH_THRESHOLD_BYTES);
         Self { file, buffer }
     }
 
@@ -240,7 +240,7 @@ impl<F: LogFile> LineWriter<F> {
     /// # Errors
     /// When the buffer is full and cannot be written. The line is dropped then.
     fn add(&mut self, line: &impl Serialize) -> io::Result<()> {
-        if self.buffer.len() >= BUFFER_BYTES {
+        if self.buffer.len() >= FLUSH_THRESHOLD_BYTES {
             self.flush()?;
         }
         serde_json::to_writer(&mut self.buffer, line)?;
@@ -334,7 +334,7 @@ mod tests {
                     let _ = writer.add(&format!("line {number}"));
                 }
                 assert!(writer.flush().is_err());
-                assert!(writer.buffer.len() < BUFFER_BYTES + 100);
+                assert!(writer.buffer.len() < FLUSH_THRESHOLD_BYTES + 100);
                 if !is_pipe {
                     assert!(matches!(writer.file.bytes.last(), None | Some(b'\n')));
                 }

@@ -3,7 +3,7 @@
 //! | a client waits | for | at most |
 //! |---|---|---|
 //! | at a stand-in, before it is accepted | a service that is down | 30 s, `ACCEPT_WAIT_MAX` |
-//! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has ended | 1 s, [`ROUTE_UPDATE_TIME`] |
+//! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has ended | 1 s, [`ROUTE_UPDATE_WAIT`] |
 //! | after that | the next instance, if one is expected | 60 s, [`INSTANCE_WAIT_MAX`] |
 //! | at any port, if no other endpoint can serve it as well | a host that does not answer | 20 s, [`HOST_WAIT_MAX`] |
 //! | within that time, if the service has a primary | the roles after the host's return | 3 s, see [`super::upstream::silence`] |
@@ -30,7 +30,7 @@ use super::balance::SelectedEndpoint;
 #[cfg(target_os = "linux")]
 pub(super) const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Time that the routes need to show that an instance which refuses connections has exited.
-const ROUTE_UPDATE_TIME: Duration = Duration::from_secs(1);
+const ROUTE_UPDATE_WAIT: Duration = Duration::from_secs(1);
 /// Maximum time that a client waits for a new instance of its service. An instance may take
 /// arbitrarily long to start.
 const INSTANCE_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -39,7 +39,7 @@ const INSTANCE_WAIT_MAX: Duration = Duration::from_secs(60);
 const HOST_WAIT_MAX: Duration = Duration::from_secs(10).saturating_add(SILENCE_GRACE);
 /// Delay between attempts to reach an unresponsive host. An attempt fails immediately while there
 /// is no route to the host.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+const HOST_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Whether a client that has reached no instance can expect one by waiting. Set only for the ports
 /// of stand-ins (containers that represent a project's service on this host).
@@ -67,7 +67,7 @@ pub(super) enum RetryableFailure<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub(super) enum RetryDecision {
-    /// Try all endpoints again after [`RETRY_DELAY`].
+    /// Try all endpoints again after [`HOST_RETRY_DELAY`].
     RetryAfterPause,
     /// Try all endpoints again if the port gets an instance in time.
     RetryAfterInstance,
@@ -103,9 +103,15 @@ impl ClientWait {
 
     /// Records a failure, which also affects other clients of the endpoint, and decides whether
     /// this client waits.
-    pub(super) fn decide(&mut self, failure: RetryableFailure<'_>, now: Instant) -> RetryDecision {
+    pub(super) fn decide_retry(
+        &mut self,
+        failure: RetryableFailure<'_>,
+        now: Instant,
+    ) -> RetryDecision {
         match failure {
-            RetryableFailure::SilentHost(selected) => self.decide_for_host(selected, now),
+            RetryableFailure::SilentHost(selected) => {
+                self.decide_retry_for_silent_host(selected, now)
+            }
             RetryableFailure::NoEndpoint if self.has_waited_for_instance => RetryDecision::GiveUp,
             RetryableFailure::NoEndpoint => {
                 self.has_waited_for_instance = true;
@@ -117,11 +123,15 @@ impl ClientWait {
         }
     }
 
-    fn decide_for_host(&mut self, selected: &SelectedEndpoint, now: Instant) -> RetryDecision {
+    fn decide_retry_for_silent_host(
+        &mut self,
+        selected: &SelectedEndpoint,
+        now: Instant,
+    ) -> RetryDecision {
         let upstream = selected.upstream();
         // Clients do not wait for a local container: no network outage can affect it.
         let is_local = upstream.destination.residence.is_some();
-        if is_local || selected.has_substitute() {
+        if is_local || selected.has_alternative_endpoint() {
             return RetryDecision::GiveUp;
         }
         let outage_start = upstream.silence.record_outage(upstream.last_contact(), now);
@@ -142,12 +152,17 @@ impl RetryDecision {
     pub(super) async fn wait(self, outlook_tx: &watch::Sender<InstanceAvailability>) -> bool {
         match self {
             Self::RetryAfterPause => {
-                sleep(RETRY_DELAY).await;
+                sleep(HOST_RETRY_DELAY).await;
                 true
             }
             Self::RetryAfterInstance => {
-                wait_while(outlook_tx, InstanceAvailability::Routed, ROUTE_UPDATE_TIME).await;
-                wait_while(
+                wait_for_availability_change(
+                    outlook_tx,
+                    InstanceAvailability::Routed,
+                    ROUTE_UPDATE_WAIT,
+                )
+                .await;
+                wait_for_availability_change(
                     outlook_tx,
                     InstanceAvailability::Expected,
                     INSTANCE_WAIT_MAX,
@@ -160,7 +175,7 @@ impl RetryDecision {
     }
 }
 
-async fn wait_while(
+async fn wait_for_availability_change(
     outlook_tx: &watch::Sender<InstanceAvailability>,
     passing: InstanceAvailability,
     limit: Duration,
@@ -180,15 +195,18 @@ mod tests {
     fn one_of(count: u8) -> SelectedEndpoint {
         let pool = EndpointPool::default();
         let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);
-        pool.replace(&(1..=count).map(endpoint).collect());
-        pool.pick(&[], Instant::now()).unwrap()
+        pool.replace_endpoints(&(1..=count).map(endpoint).collect());
+        pool.pick_for_connection(&[], Instant::now()).unwrap()
     }
 
     #[test]
     fn client_waits_only_for_a_host_without_a_substitute() {
         for (count, expected) in [(1, RetryAfterPause), (2, GiveUp)] {
             let (selected, mut wait) = (one_of(count), ClientWait::for_request());
-            assert_eq!(wait.decide(SilentHost(&selected), Instant::now()), expected);
+            assert_eq!(
+                wait.decide_retry(SilentHost(&selected), Instant::now()),
+                expected
+            );
         }
     }
 
@@ -196,7 +214,8 @@ mod tests {
     fn new_clients_wait_only_at_the_beginning_of_an_outage() {
         let (selected, start) = (one_of(1), Instant::now());
         let at = |second| start + Duration::from_secs(second);
-        let decide = |second| ClientWait::for_request().decide(SilentHost(&selected), at(second));
+        let decide =
+            |second| ClientWait::for_request().decide_retry(SilentHost(&selected), at(second));
         assert_eq!(
             [1, 20, 21, 70].map(decide),
             [RetryAfterPause, RetryAfterPause, GiveUp, GiveUp]
@@ -210,16 +229,22 @@ mod tests {
     fn wait_ends_although_the_endpoint_answers_others() {
         let (selected, start) = (one_of(1), Instant::now());
         let (mut wait, end) = (ClientWait::for_request(), start + HOST_WAIT_MAX);
-        assert_eq!(wait.decide(SilentHost(&selected), start), RetryAfterPause);
+        assert_eq!(
+            wait.decide_retry(SilentHost(&selected), start),
+            RetryAfterPause
+        );
         selected.upstream().record_contact(end);
-        assert_eq!(wait.decide(SilentHost(&selected), end), GiveUp);
+        assert_eq!(wait.decide_retry(SilentHost(&selected), end), GiveUp);
     }
 
     #[test]
     fn client_waits_for_an_instance_once() {
         for mut wait in [ClientWait::for_connection(), ClientWait::for_request()] {
-            assert_eq!(wait.decide(NoEndpoint, Instant::now()), RetryAfterInstance);
-            assert_eq!(wait.decide(NoEndpoint, Instant::now()), GiveUp);
+            assert_eq!(
+                wait.decide_retry(NoEndpoint, Instant::now()),
+                RetryAfterInstance
+            );
+            assert_eq!(wait.decide_retry(NoEndpoint, Instant::now()), GiveUp);
         }
     }
 
@@ -231,9 +256,9 @@ mod tests {
         ] {
             let (old, new, start) = (one_of(1), one_of(1), Instant::now());
             let end = start + HOST_WAIT_MAX;
-            assert_eq!(wait.decide(SilentHost(&old), start), RetryAfterPause);
-            assert_eq!(wait.decide(NoEndpoint, end), RetryAfterInstance);
-            assert_eq!(wait.decide(SilentHost(&new), end), expected);
+            assert_eq!(wait.decide_retry(SilentHost(&old), start), RetryAfterPause);
+            assert_eq!(wait.decide_retry(NoEndpoint, end), RetryAfterInstance);
+            assert_eq!(wait.decide_retry(SilentHost(&new), end), expected);
         }
     }
 

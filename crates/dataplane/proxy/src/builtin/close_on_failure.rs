@@ -25,7 +25,7 @@ use crate::lock;
 /// Time that an HTTP request may take to finish after its instance has changed its address. New
 /// requests already go to the new address. The delay keeps a DNS name with rotating addresses from
 /// failing requests when it first changes.
-const REQUEST_GRACE: Duration = Duration::from_secs(15);
+const OLD_ADDRESS_REQUEST_GRACE: Duration = Duration::from_secs(15);
 
 /// Tells connections when to close.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ pub(super) struct CloseSignal<'a>(Option<Pin<Box<dyn Future<Output = ()> + Send 
 impl CloseSignals {
     /// Creates close signals for new instances and data homes. Must be called before the first
     /// connection to them.
-    pub(super) fn extend(&self, routes: &Routes) {
+    pub(super) fn add_signals_for_routes(&self, routes: &Routes) {
         let mut signals = lock(&self.signals);
         for token in routes.retained_instances.iter().chain(&*routes.homes) {
             signals.entry(*token).or_default();
@@ -82,20 +82,20 @@ impl CloseSignals {
 
     /// Completes when a relayed connection has to close, even if it was opened before the
     /// `OnUnhealthy` label was set.
-    pub(super) async fn for_connection(&self, upstream: &Upstream) {
+    pub(super) async fn wait_for_connection_close(&self, upstream: &Upstream) {
         upstream.got_close_key.cancelled().await;
         self.signal_with_grace(upstream, Duration::ZERO).await;
     }
 
     /// Completes when an HTTP request has to end.
-    pub(super) fn for_request<'a>(&'a self, upstream: &'a Upstream) -> CloseSignal<'a> {
-        self.signal_with_grace(upstream, REQUEST_GRACE)
+    pub(super) fn signal_for_request<'a>(&'a self, upstream: &'a Upstream) -> CloseSignal<'a> {
+        self.signal_with_grace(upstream, OLD_ADDRESS_REQUEST_GRACE)
     }
 
     /// Returns the close signal for `upstream`. `grace` is the time for which a former address may
     /// still be used.
     fn signal_with_grace<'a>(&'a self, upstream: &'a Upstream, grace: Duration) -> CloseSignal<'a> {
-        let Some(token) = upstream.close_key() else {
+        let Some(token) = upstream.close_signal_key() else {
             return CloseSignal(None);
         };
         let signal = lock(&self.signals).get(&token).cloned();
@@ -115,7 +115,7 @@ impl CloseSignals {
         // only for another of its ports, or may have returned to it.
         upstream.retired.cancelled().await;
         tokio::time::sleep(grace).await;
-        let address = (token, upstream.destination.instance().ip());
+        let address = (token, upstream.destination.instance_address().ip());
         let mut former_rx = self.former_tx.subscribe();
         // The wait cannot fail, since `self` holds the sender.
         drop(former_rx.wait_for(|former| former.contains(&address)).await);

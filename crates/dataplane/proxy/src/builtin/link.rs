@@ -20,7 +20,7 @@ use super::{
 
 /// Owned connection. Dropping it closes the connection gracefully.
 #[derive(Debug)]
-pub(super) enum Link {
+pub(super) enum ProxyStream {
     Tcp(TcpStream),
     Tunnel(TunnelStream),
 }
@@ -32,7 +32,7 @@ pub(super) enum Socket<'a> {
     Tunnel(&'a TlsChannel),
 }
 
-impl Link {
+impl ProxyStream {
     pub(super) fn socket(&self) -> Socket<'_> {
         match self {
             Self::Tcp(stream) => Socket::Tcp(stream),
@@ -64,7 +64,7 @@ impl Link {
 
     /// Closes with a reset, which no peer can mistake for the end of a complete transfer.
     pub(super) fn reset(self) {
-        self.socket().abort();
+        self.socket().reset_on_close();
     }
 
     /// Returns whether an idle connection is fit for another request: open, and without unread
@@ -169,7 +169,7 @@ impl<'a> Socket<'a> {
                 })
             }
             Self::Tunnel(channel) => {
-                channel.end()?;
+                channel.end_stream()?;
                 channel.poll_flush(cx)
             }
         }
@@ -192,7 +192,7 @@ impl<'a> Socket<'a> {
     }
 
     /// Makes the connection send a reset when it is closed.
-    pub(super) fn abort(self) {
+    pub(super) fn reset_on_close(self) {
         if let Self::Tunnel(channel) = self {
             channel.abort();
         }
@@ -204,7 +204,7 @@ impl<'a> Socket<'a> {
     /// Sends a TCP ACK immediately. With Nagle's algorithm, the peer may hold back the rest of a
     /// message until it gets the ACK, and the kernel delays ACKs by 40 ms on a connection that has
     /// had earlier requests.
-    pub(super) fn acknowledge(self) {
+    pub(super) fn send_quick_ack(self) {
         match self {
             #[cfg(target_os = "linux")]
             Self::Tcp(stream) => {

@@ -19,7 +19,7 @@ use futures_util::future::BoxFuture;
 
 use super::{
     metrics::{
-        call_meter::{CurrentInstance, Meter},
+        call_meter::{CallMeter, CurrentInstance},
         refusals::RefusedConnections,
     },
     served_port::ServedPort,
@@ -27,8 +27,8 @@ use super::{
 };
 use crate::{
     calls::{
-        CallSample, Calls, InstanceCalls, InstanceName, ReadingContext, Source, UndetectableErrors,
-        Unit,
+        CallSample, CallSource, CounterReadContext, InstanceCallCounts, InstanceName,
+        SourceCallCounts, UndetectableErrors, Unit,
     },
     lock,
     plane::Counters,
@@ -36,26 +36,26 @@ use crate::{
 
 /// Maximum number of per-source meters. Calls from further sources are attributed to this host,
 /// which takes one more meter per port.
-const METERS_MAX: usize = 4096;
+const SOURCE_METERS_MAX: usize = 4096;
 /// If two connections from one IP address are at least this far apart, the second gets a new meter,
 /// since it may come from another container. Docker takes longer than this to reassign a
 /// container's address.
 const ADDRESS_REUSE_GAP_MIN: Duration = Duration::from_millis(100);
-/// Maximum number of replaced meters that still have open connections; `CLOSED_MAX` limits those
-/// without. Beyond these limits, an address keeps its meter.
-const LINGERING_MAX: usize = 1024;
-const CLOSED_MAX: usize = 8192;
+/// Maximum number of replaced meters that still have open connections; `REPLACED_CLOSED_METERS_MAX`
+/// limits those without. Beyond these limits, an address keeps its meter.
+const REPLACED_OPEN_METERS_MAX: usize = 1024;
+const REPLACED_CLOSED_METERS_MAX: usize = 8192;
 
 /// Meters of one proxy. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Meters(Arc<AllMeters>);
+pub struct CallMeterRegistry(Arc<MeterRegistryState>);
 
 #[derive(Debug, Default)]
-struct AllMeters {
+struct MeterRegistryState {
     sources: Mutex<SourceMeters>,
     /// Meters of the instances that have had a call. Each endpoint and each call in progress holds
     /// a reference to its meter.
-    instances: Mutex<Vec<(InstanceName, Arc<Meter>)>>,
+    instances: Mutex<Vec<(InstanceName, Arc<CallMeter>)>>,
     /// Counters of refused connections, one for each connected stand-in.
     refusals: Mutex<Vec<Weak<Mutex<RefusedConnections>>>>,
     /// Whether to look up the control groups of this host's clients, which costs a system call for
@@ -71,7 +71,7 @@ struct SourceMeters {
     /// Replaced entries that still have open connections. `ended` holds the calls of those that
     /// have none.
     lingering: Vec<SourceMeter>,
-    ended: Vec<Calls>,
+    ended: Vec<SourceCallCounts>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -84,7 +84,7 @@ enum CallerKey {
 #[derive(Debug)]
 struct SourceMeter {
     /// Each connection holds a reference.
-    meter: Arc<Meter>,
+    meter: Arc<CallMeter>,
     client: CallerKey,
     port: Weak<ServedPort>,
     /// Name of the port's service, kept for use after the port is closed.
@@ -94,14 +94,14 @@ struct SourceMeter {
     connected: SystemTime,
 }
 
-impl Meters {
+impl CallMeterRegistry {
     /// Returns the meter for a new connection or session from `client`.
-    pub(super) fn open(
+    pub(super) fn meter_for_connection(
         &self,
         port: &Arc<ServedPort>,
         protocol: Protocol,
         client: SocketAddr,
-    ) -> Arc<Meter> {
+    ) -> Arc<CallMeter> {
         let ip = client.ip().to_canonical();
         let client = if ip != port.address.ip() && !ip.is_loopback() {
             CallerKey::Address(ip)
@@ -115,15 +115,15 @@ impl Meters {
         } else {
             CallerKey::Host
         };
-        lock(&self.0.sources).open(port, protocol, client, SystemTime::now())
+        lock(&self.0.sources).meter_for_connection(port, protocol, client, SystemTime::now())
     }
 
     /// Returns the meter of the instance at an endpoint.
-    pub(super) fn instance_meter(&self, upstream: &Upstream) -> Option<Arc<Meter>> {
+    pub(super) fn instance_meter(&self, upstream: &Upstream) -> Option<Arc<CallMeter>> {
         let mut holder = lock(&upstream.instance);
         let CurrentInstance { name, meter } = holder.as_mut()?;
         let meter = meter.get_or_insert_with(|| {
-            let meter = Arc::<Meter>::default();
+            let meter = Arc::<CallMeter>::default();
             lock(&self.0.instances).push((name.clone(), meter.clone()));
             meter
         });
@@ -132,7 +132,7 @@ impl Meters {
 
     /// Includes the refusals of a stand-in in all readings, until the result is dropped.
     #[cfg(target_os = "linux")]
-    pub(super) fn add_refusals(
+    pub(super) fn register_refusal_counter(
         &self,
         refusals: RefusedConnections,
     ) -> Arc<Mutex<RefusedConnections>> {
@@ -143,22 +143,22 @@ impl Meters {
         refusals
     }
 
-    /// Returns the calls since the last reading, and resets the meters. See [`ReadingContext`] for
-    /// `has_host_network`.
-    pub fn take(&self, has_host_network: bool) -> CallSample {
+    /// Returns the calls since the last reading, and resets the meters. See [`CounterReadContext`]
+    /// for `has_host_network`.
+    pub fn take_sample(&self, has_host_network: bool) -> CallSample {
         self.0.has_host_network.store(has_host_network, Relaxed);
-        let mut calls = lock(&self.0.sources).take();
+        let mut calls = lock(&self.0.sources).take_calls();
         for refusals in lock(&self.0.refusals).iter().filter_map(Weak::upgrade) {
-            calls.extend(lock(&refusals).take());
+            calls.extend(lock(&refusals).take_failed_calls());
         }
         // Read the meters outside the lock, which the first call to an instance has to take.
         let mut meters = std::mem::take(&mut *lock(&self.0.instances));
         let mut instances = Vec::new();
         meters.retain(|(name, meter)| {
             let is_used = Arc::strong_count(meter) > 1;
-            let calls = meter.take();
-            if calls != Calls::default() {
-                instances.push(InstanceCalls {
+            let calls = meter.take_calls();
+            if calls != SourceCallCounts::default() {
+                instances.push(InstanceCallCounts {
                     name: name.clone(),
                     total: calls.total,
                     errors: calls.errors,
@@ -174,27 +174,27 @@ impl Meters {
     }
 }
 
-impl Counters for Meters {
+impl Counters for CallMeterRegistry {
     fn take_calls<'a>(
         &'a self,
-        reading: ReadingContext<'a>,
+        reading: CounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallSample, String>> {
-        Box::pin(async move { Ok(self.take(reading.has_host_network)) })
+        Box::pin(async move { Ok(self.take_sample(reading.has_host_network)) })
     }
 }
 
 impl SourceMeters {
-    fn open(
+    fn meter_for_connection(
         &mut self,
         port: &Arc<ServedPort>,
         protocol: Protocol,
         client: CallerKey,
         now: SystemTime,
-    ) -> Arc<Meter> {
+    ) -> Arc<CallMeter> {
         let mut key = (Arc::as_ptr(port).addr(), client);
         match self.current.get(&key) {
-            Some(entry) if entry.may_have_another_client(now) => self.replace(key),
-            None if self.current.len() >= METERS_MAX => key.1 = CallerKey::Host,
+            Some(entry) if entry.may_have_another_client(now) => self.retire_meter(key),
+            None if self.current.len() >= SOURCE_METERS_MAX => key.1 = CallerKey::Host,
             _ => {}
         }
         let entry = self.current.entry(key).or_insert_with(|| SourceMeter {
@@ -214,21 +214,25 @@ impl SourceMeters {
 
     /// Takes a source's meter out of use. Its last connection time is kept, because the agent uses
     /// it to find the container that had the source address then.
-    fn replace(&mut self, key: (usize, CallerKey)) {
+    fn retire_meter(&mut self, key: (usize, CallerKey)) {
         let Some(mut entry) = self.current.remove(&key) else {
             return;
         };
         match entry.open_connections() {
-            0 if self.ended.len() < CLOSED_MAX => self.ended.push(entry.take()),
-            1.. if self.lingering.len() < LINGERING_MAX => self.lingering.push(entry),
+            0 if self.ended.len() < REPLACED_CLOSED_METERS_MAX => {
+                self.ended.push(entry.take_calls())
+            }
+            1.. if self.lingering.len() < REPLACED_OPEN_METERS_MAX => self.lingering.push(entry),
             _ => drop(self.current.insert(key, entry)),
         }
     }
 
-    fn take(&mut self) -> Vec<Calls> {
+    fn take_calls(&mut self) -> Vec<SourceCallCounts> {
         let mut all = std::mem::take(&mut self.ended);
-        self.lingering.retain_mut(|entry| entry.take_into(&mut all));
-        self.current.retain(|_, entry| entry.take_into(&mut all));
+        self.lingering
+            .retain_mut(|entry| entry.drain_calls_into(&mut all));
+        self.current
+            .retain(|_, entry| entry.drain_calls_into(&mut all));
         all
     }
 }
@@ -244,14 +248,14 @@ impl SourceMeter {
     }
 
     /// Moves the entry's calls to `all`. Returns whether more may follow.
-    fn take_into(&mut self, all: &mut Vec<Calls>) -> bool {
-        let calls = self.take();
+    fn drain_calls_into(&mut self, all: &mut Vec<SourceCallCounts>) -> bool {
+        let calls = self.take_calls();
         let is_open = calls.open > 0;
         all.push(calls);
         is_open
     }
 
-    fn take(&mut self) -> Calls {
+    fn take_calls(&mut self) -> SourceCallCounts {
         // Read the number of open connections before the counters: a connection that closes in
         // between may still add to the counters.
         let open = self.open_connections();
@@ -259,20 +263,20 @@ impl SourceMeter {
             self.service = port.service();
         }
         let connected = self.connected;
-        Calls {
+        SourceCallCounts {
             service: self.service.clone(),
             source: match self.client {
-                CallerKey::Host => Source::Host,
-                CallerKey::Address(ip) => Source::Address { ip, connected },
-                CallerKey::ControlGroup(id) => Source::ControlGroup(id),
+                CallerKey::Host => CallSource::Host,
+                CallerKey::Address(ip) => CallSource::Address { ip, connected },
+                CallerKey::ControlGroup(id) => CallSource::ControlGroup(id),
             },
             unit: self.unit,
             open,
             unseen: match self.unit {
-                Unit::Connections => UndetectableErrors::BUILTIN_CONTENT,
+                Unit::Connections => UndetectableErrors::BUILTIN_PAYLOAD_ERRORS,
                 Unit::Requests => UndetectableErrors::NONE,
             },
-            ..self.meter.take()
+            ..self.meter.take_calls()
         }
     }
 }
@@ -285,13 +289,16 @@ mod tests {
 
     #[test]
     fn open_connection_counts_for_the_current_service_of_its_port() {
-        let (meters, port) = (Meters::default(), ([192, 168, 168, 168], 80).into());
+        let (meters, port) = (
+            CallMeterRegistry::default(),
+            ([192, 168, 168, 168], 80).into(),
+        );
         let port = Arc::new(ServedPort::new(port));
         port.apply_route(&route("old", ProxyMode::default(), &[]));
-        let meter = meters.open(&port, Protocol::Tcp, ([172, 17, 0, 2], 1).into());
+        let meter = meters.meter_for_connection(&port, Protocol::Tcp, ([172, 17, 0, 2], 1).into());
         let take = || {
-            let figures = |calls: Calls| (calls.service, calls.total, calls.open);
-            Vec::from_iter(meters.take(false).calls.into_iter().map(figures))
+            let figures = |calls: SourceCallCounts| (calls.service, calls.total, calls.open);
+            Vec::from_iter(meters.take_sample(false).calls.into_iter().map(figures))
         };
         meter.count_call();
         assert_eq!(take(), [("old".to_owned(), 1, 1)]);
@@ -305,14 +312,16 @@ mod tests {
 
     #[test]
     fn clients_beyond_the_limit_count_as_the_host() {
-        let (meters, port) = (Meters::default(), ([0, 0, 0, 0], 80).into());
+        let (meters, port) = (CallMeterRegistry::default(), ([0, 0, 0, 0], 80).into());
         let port = Arc::new(ServedPort::new(port));
         for number in 0..10_000_u32 {
             let client = ((0x0a00_0000 + number).to_be_bytes(), 1).into();
-            meters.open(&port, Protocol::Tcp, client).count_call();
+            meters
+                .meter_for_connection(&port, Protocol::Tcp, client)
+                .count_call();
         }
-        let calls = meters.take(false).calls;
-        assert_eq!(calls.len(), METERS_MAX + 1);
+        let calls = meters.take_sample(false).calls;
+        assert_eq!(calls.len(), SOURCE_METERS_MAX + 1);
         assert_eq!(calls.iter().map(|calls| calls.total).sum::<u64>(), 10_000);
     }
 
@@ -322,7 +331,12 @@ mod tests {
         let (mut meters, ip) = (SourceMeters::default(), [172, 17, 0, 2].into());
         let at = |millis| SystemTime::UNIX_EPOCH + Duration::from_millis(millis);
         let mut call = |millis| {
-            let meter = meters.open(&port, Protocol::Tcp, CallerKey::Address(ip), at(millis));
+            let meter = meters.meter_for_connection(
+                &port,
+                Protocol::Tcp,
+                CallerKey::Address(ip),
+                at(millis),
+            );
             meter.count_call();
             meter
         };
@@ -330,11 +344,11 @@ mod tests {
         call(10);
         let _open = call(500);
         call(900);
-        let calls = meters.take().into_iter();
+        let calls = meters.take_calls().into_iter();
         let figures = calls.map(|calls| (calls.source, calls.total, calls.open));
         let expected = [(10, 2, 0), (500, 1, 1), (900, 1, 0)].map(|(millis, total, open)| {
             let connected = at(millis);
-            (Source::Address { ip, connected }, total, open)
+            (CallSource::Address { ip, connected }, total, open)
         });
         assert_eq!(Vec::from_iter(figures), expected);
     }
@@ -342,7 +356,7 @@ mod tests {
     #[test]
     fn successor_at_an_address_has_its_own_calls() {
         let (meters, port) = (
-            Meters::default(),
+            CallMeterRegistry::default(),
             ServedPort::new(([0, 0, 0, 0], 80).into()),
         );
         let mut route = route("web", ProxyMode::Http, &[([10, 0, 0, 1], 80).into()]);
@@ -352,7 +366,7 @@ mod tests {
             let meter = meters.instance_meter(&port.pool.upstreams()[0]).unwrap();
             (0..calls).for_each(|_| meter.count_call());
         }
-        let instances = meters.take(false).instances;
+        let instances = meters.take_sample(false).instances;
         let totals = instances.iter().map(|calls| (&*calls.name.id, calls.total));
         assert_eq!(Vec::from_iter(totals), [("old", 2), ("new", 3)]);
         assert_eq!(lock(&meters.0.instances).len(), 1);

@@ -62,7 +62,7 @@ mod upstream;
 pub use self::{
     limits::{Limits, Options},
     listen::port_table::Listeners,
-    meter_registry::Meters,
+    meter_registry::CallMeterRegistry,
     plane::{BuiltinPlane, ListenerHandover},
     tunnel::GuestTunnels,
     tunnel_server::TunnelAcceptor,

@@ -19,19 +19,19 @@ use super::{StandInsStatus, proxy_state::Shared, served_port::ServedPort};
 pub(super) struct StandIns;
 
 impl StandIns {
-    pub(super) fn new(_directory: Option<PathBuf>, _shared: Arc<Shared>) -> Self {
+    pub(super) fn new(_directory: Option<PathBuf>, _shared: Arc<ProxyState>) -> Self {
         Self
     }
 
-    pub(super) fn follow(&mut self, _routes: &Routes) {}
+    pub(super) fn apply_routes(&mut self, _routes: &Routes) {}
 
-    pub(super) fn check(&mut self) {}
+    pub(super) fn reopen_socket_if_needed(&mut self) {}
 
     pub(super) fn ports(&self) -> Vec<Arc<ServedPort>> {
         Vec::new()
     }
 
-    pub(super) fn descriptors(&self) -> usize {
+    pub(super) fn descriptor_count(&self) -> usize {
         0
     }
 
@@ -54,19 +54,19 @@ impl Steering {
         match *self {}
     }
 
-    pub(super) fn release(&mut self, _port: u16) {
+    pub(super) fn stop_steering_port(&mut self, _port: u16) {
         match *self {}
     }
 
-    pub(super) fn mark(&mut self) {
+    pub(super) fn bind_pasta_markers(&mut self) {
         match *self {}
     }
 
-    pub(super) fn descriptors(&self) -> usize {
+    pub(super) fn extra_descriptor_count(&self) -> usize {
         match *self {}
     }
 
-    pub(super) fn refuse(&mut self, _ports: BTreeSet<u16>) -> io::Result<()> {
+    pub(super) fn set_refused_ports(&mut self, _ports: BTreeSet<u16>) -> io::Result<()> {
         match *self {}
     }
 }
@@ -83,7 +83,7 @@ impl Redirects {
         None
     }
 
-    pub(super) fn set(
+    pub(super) fn set_targets(
         &mut self,
         _targets: BTreeMap<PortKey, u16>,
         _steered: BTreeSet<u16>,
@@ -91,17 +91,17 @@ impl Redirects {
     ) {
     }
 
-    pub(super) fn check(&mut self) {}
+    pub(super) fn create_or_repair_table(&mut self) {}
 
     pub(super) async fn firewall_changed(&mut self) {
         std::future::pending().await
     }
 
-    pub(super) fn fault(&self) -> Option<String> {
+    pub(super) fn failure_reason(&self) -> Option<String> {
         None
     }
 
-    pub(super) async fn release(&mut self) {}
+    pub(super) async fn clear_redirects(&mut self) {}
 
-    pub(super) async fn remove(&mut self) {}
+    pub(super) async fn remove_table(&mut self) {}
 }

@@ -22,7 +22,7 @@ use super::{
     access_log::AccessLog,
     limits::Options,
     listen::port_table::{Listeners, PortTable},
-    meter_registry::Meters,
+    meter_registry::CallMeterRegistry,
     proxy_state::ProxyState,
     served_port::ServedPort,
     tunnel::GuestTunnels,
@@ -31,15 +31,15 @@ use super::{
 };
 use crate::{
     lock,
-    plane::{Counters, NextCheck, Plane, Report, Schedule},
+    plane::{CheckSchedule, Counters, NextCheck, Plane, Report},
 };
 
 /// A data plane inside the agent's process may use one in this many file descriptors.
-pub(super) const SHARE_IN_AGENT: usize = 4;
+pub(super) const IN_AGENT_DESCRIPTORS_DIVISOR: usize = 4;
 /// Initial and maximum backoff for early retries to open a port. After those, each periodic check
 /// retries.
-const RETRY_MIN: Duration = Duration::from_millis(100);
-const RETRY_MAX: Duration = Duration::from_secs(1);
+const BIND_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BIND_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time after a hand-over during which idle clients are not closed. Within it, a busy client gets a
 /// response that asks it to reconnect.
 const IDLE_CLOSE_DELAY: Duration = Duration::from_millis(500);
@@ -95,35 +95,37 @@ impl Plane for BuiltinPlane {
             self.shared.tunnel_targets.apply_settings(tunnels);
             self.shared.tunnels.apply_settings(tunnels);
         }
-        self.shared.close_signals.extend(&view.routes);
-        self.stand_ins.follow(&view.routes);
+        self.shared
+            .close_signals
+            .add_signals_for_routes(&view.routes);
+        self.stand_ins.apply_routes(&view.routes);
         let changed = self.ports.apply_routes(&before, &view.routes).await;
         self.shared.close_signals.close_disallowed(&view.routes);
-        self.fit_capacity();
-        self.publish_some(&changed);
-        self.next_retry()
+        self.update_client_capacity();
+        self.publish_status_of_ports(&changed);
+        self.next_bind_retry()
     }
 
-    async fn check(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheck {
         let now = Instant::now();
-        self.ports.check(now).await;
-        self.stand_ins.check();
+        self.ports.run_maintenance(now).await;
+        self.stand_ins.reopen_socket_if_needed();
         for port in self.all_ports() {
-            port.pool.sweep(now);
+            port.pool.close_expired_connections(now);
         }
-        self.fit_capacity();
-        if self.shared.capacity.is_scarce() {
+        self.update_client_capacity();
+        if self.shared.capacity.is_nearly_full() {
             self.shared
                 .sessions
-                .evict_idle(udp::IDLE_TIMEOUT_CROWDED, now);
+                .evict_idle(udp::NEAR_CAPACITY_IDLE_TIMEOUT, now);
         }
-        self.shared.tunnels.sweep(now);
+        self.shared.tunnels.close_expired_connections(now);
         self.shared.log_recovery(now);
-        self.publish();
-        self.next_retry()
+        self.publish_status();
+        self.next_bind_retry()
     }
 
-    async fn end(mut self, leaving: bool) {
+    async fn shut_down(mut self, leaving: bool) {
         match self.handover.take() {
             Some(handover) if !leaving => self.hand_over(handover).await,
             _ => self.stop().await,
@@ -138,19 +140,19 @@ impl Plane for BuiltinPlane {
         Some(Arc::new(self.meters()))
     }
 
-    async fn event(&mut self) -> NextCheck {
+    async fn wait_for_event(&mut self) -> NextCheck {
         tokio::select! {
-            () = self.shared.status_changed.notified() => self.publish(),
+            () = self.shared.status_changed.notified() => self.publish_status(),
             () = self.shared.shortage.notified() => self.close_idle(),
             () = self.ports.firewall_changed() => return Some(tokio::time::Instant::now()),
         }
         None
     }
 
-    fn schedule(&self) -> Schedule {
-        Schedule {
+    fn schedule(&self) -> CheckSchedule {
+        CheckSchedule {
             interval: self.shared.limits.status_interval,
-            ..Schedule::default()
+            ..CheckSchedule::default()
         }
     }
 }
@@ -159,8 +161,13 @@ impl BuiltinPlane {
     /// Creates a plane for the address `bind`. With a `handover` the plane has its own process and
     /// may use all of its file descriptors. Otherwise it uses only a share.
     pub fn new(options: &Options, bind: IpAddr, mut handover: Option<ListenerHandover>) -> Self {
-        let share = handover.as_ref().map_or(SHARE_IN_AGENT, |_| 1);
-        let shared = Arc::new(ProxyState::new(options, descriptors::limit() / share));
+        let share = handover
+            .as_ref()
+            .map_or(IN_AGENT_DESCRIPTORS_DIVISOR, |_| 1);
+        let shared = Arc::new(ProxyState::new(
+            options,
+            descriptors::open_files_limit() / share,
+        ));
         let inherited = handover
             .as_mut()
             .map(|handover| std::mem::take(&mut handover.inherited));
@@ -172,7 +179,7 @@ impl BuiltinPlane {
                 inherited.unwrap_or_default(),
             ),
             stand_ins: StandIns::new(options.stand_in_directory.clone(), shared.clone()),
-            retries: Backoff::new(RETRY_MIN, RETRY_MAX),
+            retries: Backoff::new(BIND_BACKOFF_MIN, BIND_BACKOFF_MAX),
             shared,
             routes: Arc::default(),
             handover,
@@ -194,7 +201,7 @@ impl BuiltinPlane {
     }
 
     /// Returns the acceptor for inbound tunnels from other hosts.
-    pub fn acceptor(&self) -> TunnelAcceptor {
+    pub fn tunnel_acceptor(&self) -> TunnelAcceptor {
         TunnelAcceptor(self.shared.clone())
     }
 
@@ -205,19 +212,19 @@ impl BuiltinPlane {
     }
 
     /// Returns the counters of calls.
-    pub fn meters(&self) -> Meters {
+    pub fn meters(&self) -> CallMeterRegistry {
         self.shared.meters.clone()
     }
 
     /// Returns the time for another attempt to open ports, if one has failed.
-    fn next_retry(&mut self) -> NextCheck {
-        if !self.ports.has_failure() {
+    fn next_bind_retry(&mut self) -> NextCheck {
+        if !self.ports.has_failed_port() {
             self.retries.reset();
             return None;
         }
         Some(
             self.retries
-                .pending()
+                .pending_deadline()
                 .unwrap_or_else(|| self.retries.next_deadline()),
         )
     }
@@ -229,8 +236,8 @@ impl BuiltinPlane {
             .chain(self.stand_ins.ports())
     }
 
-    fn fit_capacity(&self) {
-        let taken = self.ports.descriptors() + self.stand_ins.descriptors();
+    fn update_client_capacity(&self) {
+        let taken = self.ports.descriptor_count() + self.stand_ins.descriptor_count();
         self.shared.capacity.adjust_for_ports(taken);
     }
 
@@ -243,26 +250,26 @@ impl BuiltinPlane {
     }
 
     /// Publishes the status of all ports.
-    fn publish(&self) {
+    fn publish_status(&self) {
         let published = self.status_tx.borrow().clone();
         let entries = self.ports.entries();
         let news = entries.iter().filter(|((protocol, number), entry)| {
-            let published = published.of_protocol(*protocol).get(number);
+            let published = published.ports_of_protocol(*protocol).get(number);
             entry.has_changed(published.map(Arc::as_ref))
         });
         let gone = [Protocol::Tcp, Protocol::Udp]
             .into_iter()
             .flat_map(|protocol| {
-                let ports = published.of_protocol(protocol).keys();
+                let ports = published.ports_of_protocol(protocol).keys();
                 ports.map(move |number| (protocol, *number))
             });
         let gone = gone.filter(|number| !entries.contains_key(number));
         let numbers: Vec<PortKey> = news.map(|(number, _)| *number).chain(gone).collect();
-        self.publish_some(&numbers);
+        self.publish_status_of_ports(&numbers);
     }
 
     /// Publishes the status of these ports, and that of the plane.
-    fn publish_some(&self, numbers: &[PortKey]) {
+    fn publish_status_of_ports(&self, numbers: &[PortKey]) {
         let now = Instant::now();
         let published = self.status_tx.borrow().clone();
         let (mut ports, mut udp) = (published.ports.clone(), published.udp.clone());
@@ -285,7 +292,7 @@ impl BuiltinPlane {
             stand_ins: self.stand_ins.status(now),
             routes: self.routes.number,
             connections_open: self.shared.capacity.in_use(),
-            connections_max: self.shared.capacity.max(),
+            connections_max: self.shared.capacity.max_clients(),
             udp_sessions_evicted: self.shared.sessions.evicted_total(),
             tunnels: self
                 .shared
@@ -296,8 +303,8 @@ impl BuiltinPlane {
                 .shared
                 .access_log
                 .as_ref()
-                .map_or(0, AccessLog::dropped),
-            panics: sys::process::process_stats::PANICS.load(Relaxed),
+                .map_or(0, AccessLog::dropped_lines),
+            panics: sys::process::process_stats::PANIC_COUNT.load(Relaxed),
         };
         if new != *published {
             self.status_tx.send_replace(Arc::new(new));
@@ -313,8 +320,8 @@ impl BuiltinPlane {
         self.stand_ins.close().await;
         self.ports.release_redirects().await;
         self.ports.close_all().await;
-        self.shared.tunnel_targets.retire();
-        self.publish();
+        self.shared.tunnel_targets.retire_all();
+        self.publish_status();
         // Ask HTTP clients to reconnect only now, when their new connections reach the next proxy.
         self.shared.retiring.cancel();
         self.shared.connections.close();
@@ -337,8 +344,8 @@ impl BuiltinPlane {
                     self.shared.close_signals.close_all_except(Arc::default());
                 }
                 _ = checks.tick() => {
-                    self.ports.close_unused();
-                    self.shared.tunnels.sweep(Instant::now());
+                    self.ports.close_unused_udp_sockets();
+                    self.shared.tunnels.close_expired_connections(Instant::now());
                 }
             }
         }
@@ -348,7 +355,7 @@ impl BuiltinPlane {
     async fn stop(mut self) {
         self.stand_ins.close().await;
         self.ports.close_all().await;
-        self.publish();
+        self.publish_status();
         let shared = &self.shared;
         shared.retiring.cancel();
         shared.closing.cancel();
@@ -363,7 +370,7 @@ impl BuiltinPlane {
             shared.cut_off.cancel();
             shared.connections.wait().await;
         }
-        self.ports.remove_tables().await;
-        self.publish();
+        self.ports.remove_nft_tables().await;
+        self.publish_status();
     }
 }

@@ -26,7 +26,7 @@ use super::{
         ephemeral_ports::EphemeralPortCache,
         udp_sessions::{SessionBudget, SessionSlot},
     },
-    meter_registry::Meters,
+    meter_registry::CallMeterRegistry,
     metrics::port_counters::CountGuard,
     served_port::ServedPort,
     tunnel::Tunnels,
@@ -35,7 +35,7 @@ use super::{
 use crate::{client_acl::ClientAcl, lock};
 
 /// Backoff after an operation failed for lack of a file descriptor.
-pub(super) const SHORTAGE_BACKOFF: Duration = Duration::from_millis(50);
+pub(super) const DESCRIPTOR_SHORTAGE_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Common state of all listeners and connections.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub(super) struct ProxyState {
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) tunnel_targets: TunnelTargets,
     pub(super) namespaces: ContainerNamespaces,
-    pub(super) meters: Meters,
+    pub(super) meters: CallMeterRegistry,
     pub(super) close_signals: CloseSignals,
     /// Set to force-close all established connections.
     pub(super) cut_off: CancelFlag,
@@ -96,7 +96,7 @@ impl ProxyState {
             tunnels: Arc::new(Tunnels::new(options, descriptors)),
             tunnel_targets: TunnelTargets::default(),
             namespaces: ContainerNamespaces::new(),
-            meters: Meters::default(),
+            meters: CallMeterRegistry::default(),
             close_signals: CloseSignals::default(),
             cut_off: CancelFlag::default(),
             host: Mutex::default(),
@@ -132,17 +132,17 @@ impl ProxyState {
     /// Returns whether a client's connection should close after the current response: because
     /// another plane serves the port, or because other clients wait for a permit.
     pub(super) fn should_close_clients(&self, port: &ServedPort) -> bool {
-        self.retiring.is_cancelled() || port.is_closed() || self.is_crowded()
+        self.retiring.is_cancelled() || port.is_closed() || self.has_waiting_clients()
     }
 
     /// Returns whether clients wait for the end of other connections.
-    pub(super) fn is_crowded(&self) -> bool {
+    pub(super) fn has_waiting_clients(&self) -> bool {
         self.crowded_ports.load(Relaxed) > 0
     }
 
     /// Admits a UDP session for the service port or instance at `address`: see
     /// [`SessionBudget::admit`].
-    pub(super) fn admit_session(&self, address: SocketAddr) -> Option<SessionSlot> {
+    pub(super) fn admit_udp_session(&self, address: SocketAddr) -> Option<SessionSlot> {
         let now = Instant::now();
         let ports = self.local_ports.range(now);
         self.sessions.admit(address, &self.capacity, &ports, now)
@@ -152,7 +152,7 @@ impl ProxyState {
     /// descriptor.
     pub(super) async fn wait_for_descriptor(&self) {
         self.shortage.notify_one();
-        tokio::time::sleep(SHORTAGE_BACKOFF).await;
+        tokio::time::sleep(DESCRIPTOR_SHORTAGE_BACKOFF).await;
     }
 
     /// Logs the end of repeated problems.
@@ -178,8 +178,8 @@ pub(super) async fn acquire_client_permit(
     if lock(&shared.crowding).record_failure(Instant::now()) {
         tracing::warn!(
             %address,
-            open_files_limit = sys::process::descriptors::limit(),
-            "all {} connections of the proxy are in use; new ones wait", capacity.max()
+            open_files_limit = sys::process::descriptors::open_files_limit(),
+            "all {} connections of the proxy are in use; new ones wait", capacity.max_clients()
         );
     }
     let _waiting = CountGuard::new(&shared.crowded_ports);

@@ -7,30 +7,31 @@ use tokio::{net::TcpStream, time::timeout};
 
 /// TCP keep-alive: idle time before the first probe, and interval between probes. After several
 /// unanswered probes (9 on Linux) the connection fails.
-const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+const TCP_KEEPALIVE_DEFAULT: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(60))
     .with_interval(Duration::from_secs(10));
 /// TCP keep-alive of a connection to an endpoint that has a request or has left the routes: a
 /// vanished host is detected within 17 s. The probes span 9 s, so that one is answered after an
 /// outage of 8 s.
-pub(super) const KEEPALIVE_SHORT: TcpKeepalive = TcpKeepalive::new()
+pub(super) const TCP_KEEPALIVE_SHORT: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(5))
     .with_interval(Duration::from_secs(3))
     .with_retries(4);
 
-/// Idle time after which a pooled connection returns to [`KEEPALIVE`]: before its first probe of
-/// [`KEEPALIVE_SHORT`], but not between the requests of a busy pool, which would cost system calls.
-pub(super) const KEEPALIVE_RELAX_DELAY: Duration = Duration::from_secs(2);
+/// Idle time after which a pooled connection returns to [`TCP_KEEPALIVE_DEFAULT`]: before its first
+/// probe of [`TCP_KEEPALIVE_SHORT`], but not between the requests of a busy pool, which would cost
+/// system calls.
+pub(super) const DEFAULT_KEEPALIVE_RESTORE_DELAY: Duration = Duration::from_secs(2);
 
 /// If a retryable request has no response after this time, the proxy starts to monitor the
-/// endpoint's host: see [`watch_host`].
-pub(super) const HOST_WATCH_DELAY: Duration = Duration::from_millis(300);
+/// endpoint's host: see [`enable_fast_host_loss_detection`].
+pub(super) const HOST_LOSS_DETECTION_DELAY: Duration = Duration::from_millis(300);
 /// Time without an acknowledgement from a watched host after which the request goes to another
 /// endpoint.
-const HOST_WATCH_USER_TIMEOUT: Duration = Duration::from_millis(500);
+const HOST_LOSS_TCP_USER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The shortest keep-alive times of the kernel: a vanished host that has acknowledged a request is
 /// detected within 2 s.
-const KEEPALIVE_HOST_WATCH: TcpKeepalive = TcpKeepalive::new()
+const TCP_KEEPALIVE_FASTEST: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(1))
     .with_interval(Duration::from_secs(1));
 
@@ -42,8 +43,8 @@ pub(super) fn set_socket_options(stream: &TcpStream, unheard_max: Option<Duratio
         tracing::debug!(%error, "cannot set options of a socket");
     }
     let keepalive = match unheard_max {
-        None => KEEPALIVE,
-        Some(_) => KEEPALIVE_SHORT,
+        None => TCP_KEEPALIVE_DEFAULT,
+        Some(_) => TCP_KEEPALIVE_SHORT,
     };
     set_keepalive(stream, &keepalive);
     set_user_timeout(stream, unheard_max);
@@ -52,9 +53,9 @@ pub(super) fn set_socket_options(stream: &TcpStream, unheard_max: Option<Duratio
 /// Makes a connection fail early when the endpoint's host acknowledges nothing, until
 /// [`set_socket_options`] is called again. A slow endpoint is not affected: its kernel
 /// acknowledges.
-pub(super) fn watch_host(stream: &TcpStream) {
-    set_keepalive(stream, &KEEPALIVE_HOST_WATCH);
-    set_user_timeout(stream, Some(HOST_WATCH_USER_TIMEOUT));
+pub(super) fn enable_fast_host_loss_detection(stream: &TcpStream) {
+    set_keepalive(stream, &TCP_KEEPALIVE_FASTEST);
+    set_user_timeout(stream, Some(HOST_LOSS_TCP_USER_TIMEOUT));
 }
 
 pub(super) fn set_keepalive(stream: &TcpStream, keepalive: &TcpKeepalive) {

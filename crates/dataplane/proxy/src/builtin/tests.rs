@@ -32,8 +32,8 @@ use routes::{Route, Routes, View};
 
 use super::{proxy_state::ProxyState, served_port::ServedPort, *};
 use crate::{
-    is_listener,
-    plane::Planes,
+    is_own_listener,
+    plane::PlaneRunner,
     test_data::{STEP_TIMEOUT, assert_contains, eventually, route, within_timeout},
 };
 
@@ -104,8 +104,8 @@ impl Rig {
         let (views_tx, views_rx) = watch::channel(View::from_routes(Routes::default()));
         let plane = BuiltinPlane::new(options, address.ip(), handover);
         let (status_rx, shutdown) = (plane.status(), CancellationToken::new());
-        let acceptor = plane.acceptor();
-        let plane = tokio::spawn(Planes::new(views_rx, shutdown.clone()).drive(plane));
+        let acceptor = plane.tunnel_acceptor();
+        let plane = tokio::spawn(PlaneRunner::new(views_rx, shutdown.clone()).drive(plane));
         Self {
             address,
             mode: ProxyMode::Tcp,
@@ -471,7 +471,7 @@ async fn each_side_can_close_its_half_alone() {
 async fn broken_connection_does_not_look_complete() {
     let (_rig, mut client, mut server) = connected().await;
     pass(&mut server, &mut client, "half of").await;
-    tcp::connection::reset(server);
+    tcp::connection::close_with_reset(server);
     assert_eq!(read_to_end(&mut client).await, RESET);
 }
 
@@ -513,7 +513,7 @@ async fn proxy_never_connects_to_itself() {
     assert_eq!((port.connections_total, port.endpoints.len()), (3, 1));
     let everywhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 80));
     let endpoints = ["127.0.0.9:80", "127.0.0.9:81", "10.0.0.9:80"];
-    let is_own = endpoints.map(|endpoint| is_listener(everywhere, endpoint.parse().unwrap()));
+    let is_own = endpoints.map(|endpoint| is_own_listener(everywhere, endpoint.parse().unwrap()));
     assert_eq!(is_own, [true, false, false]);
 }
 

@@ -1,6 +1,6 @@
 //! The endpoints that peers can reach through tunnels to this host: ports of local instances and,
 //! for guests (invited non-member machines), of remote instances.
-//! [`super::tunnel::Tunnels::may_use`] decides who may use which.
+//! [`super::tunnel::Tunnels::may_use_target`] decides who may use which.
 
 use std::{
     collections::HashMap,
@@ -60,7 +60,7 @@ impl TunnelTargets {
     }
 
     /// Retires all targets, since no later route update would do so. Their open streams continue.
-    pub(super) fn retire(&self) {
+    pub(super) fn retire_all(&self) {
         for (_, upstream) in lock(&self.0).values() {
             upstream.retire();
         }

@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::interfaces::any_source;
+use net::interfaces::unspecified_source_for;
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{io::Interest, net::UdpSocket};
@@ -30,42 +30,42 @@ use tokio_util::sync::CancellationToken;
 use super::{
     balance::SelectedEndpoint,
     limits::udp_sessions::SessionSlot,
-    metrics::call_meter::Meter,
+    metrics::call_meter::CallMeter,
     nonblocking::is_blocked,
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{
-        connection::{ConnectionGuard, admit},
+        connection::{ConnectionGuard, admit_private_client},
         copy::byte_counters,
     },
     tunnel,
 };
 use crate::{
-    client_acl::{Arrival, ClientAddress},
+    client_acl::{ClientAddress, DatagramArrival},
     lock,
     lost_host_signs::is_host_unreachable,
 };
 use routes::Destination;
 
 /// Time without a datagram after which a session ends.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Idle timeout of a session whose client has sent only one datagram, such as a DNS query, or whose
 /// datagrams now go to the next proxy.
-pub(super) const IDLE_TIMEOUT_SINGLE: Duration = Duration::from_secs(10);
+pub(super) const SINGLE_DATAGRAM_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout of a session while the proxy is close to its client limit, or is stopping.
-pub(super) const IDLE_TIMEOUT_CROWDED: Duration = Duration::from_secs(1);
+pub(super) const NEAR_CAPACITY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between two checks of all sessions.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff after a socket error, so that a persistent error does not become a busy loop.
 const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Size of one receive buffer, into which the kernel may coalesce datagrams (GRO). Only the used
 /// part takes memory.
-const BUFFER_BYTES: usize = 64 * 1024;
+const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of buffers per system call.
-const BATCH: usize = 8;
+const BUFFERS_PER_SYSCALL: usize = 8;
 /// Maximum number of datagrams that are resent after an endpoint has refused them. DNS resolvers
 /// send two at once, for A and AAAA.
-const RESEND_MAX: usize = 4;
+const RESENT_DATAGRAMS_MAX: usize = 4;
 
 /// Size of a socket's kernel buffer. It holds about 10,000 small datagrams, for bursts such as
 /// metrics that many processes send at once. The kernel doubles the value for its bookkeeping. Only
@@ -74,9 +74,9 @@ const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 thread_local! {
     /// Per-thread buffers for datagrams from clients, shared by all ports.
-    static RECEIVED: RefCell<Vec<u8>> = RefCell::new(vec![0; BATCH * BUFFER_BYTES]);
+    static RECEIVE_BUFFERS: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFERS_PER_SYSCALL * RECEIVE_BUFFER_BYTES]);
     /// Per-thread buffer for a reply from an endpoint.
-    static REPLY: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_BYTES]);
+    static REPLY_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; RECEIVE_BUFFER_BYTES]);
 }
 
 /// Open UDP socket of a ServicePort. It replies from the address that the client has used.
@@ -106,7 +106,7 @@ impl ServiceSocket {
             socket.bind(&address.into())?;
             socket.set_reuse_address(false)?;
         }
-        Self::adopt(socket.into())
+        Self::from_std(socket.into())
     }
 
     pub(super) fn address(&self) -> io::Result<SocketAddr> {
@@ -129,7 +129,7 @@ impl ServiceSocket {
             batch: 0,
         };
         let mut stopped = std::pin::pin!(stop.cancelled());
-        let mut checks = tokio::time::interval(CHECK_INTERVAL);
+        let mut checks = tokio::time::interval(SESSION_CHECK_INTERVAL);
         loop {
             tokio::select! {
                 biased;
@@ -137,7 +137,7 @@ impl ServiceSocket {
                 _ = checks.tick() => relay.prune_sessions(Instant::now()),
                 ready = self.socket.readable() => {
                     let sessions = relay.sessions.len();
-                    if ready.is_err() || RECEIVED.with_borrow_mut(|memory| relay.receive(memory)).is_err() {
+                    if ready.is_err() || RECEIVE_BUFFERS.with_borrow_mut(|memory| relay.receive(memory)).is_err() {
                         tokio::time::sleep(ERROR_BACKOFF).await;
                     } else if relay.sessions.len() > sessions {
                         // Yield, so that in a burst of new clients, sessions relay their replies
@@ -149,7 +149,7 @@ impl ServiceSocket {
         }
     }
 
-    pub(super) fn adopt(socket: std::net::UdpSocket) -> io::Result<Self> {
+    pub(super) fn from_std(socket: std::net::UdpSocket) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
         let state = UdpSocketState::new((&socket).into())?;
@@ -240,7 +240,7 @@ impl UdpRelay {
     /// Removes sessions that have ended, and sessions with a reserve endpoint if a preferred one is
     /// available again. Those clients get a new session; replies to the old one are still relayed.
     fn prune_sessions(&mut self, now: Instant) {
-        let outranked = self.port.pool.unneeded_reserve(now);
+        let outranked = self.port.pool.unneeded_reserve_endpoints(now);
         self.sessions.retain(|_, session| {
             let association = session.association();
             association
@@ -250,10 +250,10 @@ impl UdpRelay {
 
     /// Passes on the datagrams that have arrived.
     fn receive(&mut self, memory: &mut [u8]) -> io::Result<()> {
-        let mut buffers = memory.chunks_mut(BUFFER_BYTES).map(IoSliceMut::new);
-        let mut buffers: [IoSliceMut<'_>; BATCH] =
+        let mut buffers = memory.chunks_mut(RECEIVE_BUFFER_BYTES).map(IoSliceMut::new);
+        let mut buffers: [IoSliceMut<'_>; BUFFERS_PER_SYSCALL] =
             std::array::from_fn(|_| buffers.next().unwrap_or_else(|| IoSliceMut::new(&mut [])));
-        let mut metas = [RecvMeta::default(); BATCH];
+        let mut metas = [RecvMeta::default(); BUFFERS_PER_SYSCALL];
         let socket = &self.socket;
         let received = socket.socket.try_io(Interest::READABLE, || {
             let descriptor = (&socket.socket).into();
@@ -269,7 +269,7 @@ impl UdpRelay {
                 address: meta.addr,
                 requested: meta.dst_ip,
             };
-            let origin = origin_of(meta);
+            let origin = client_address_of(meta);
             let datagrams = buffer.get(..meta.len).unwrap_or_default();
             if datagrams.is_empty() {
                 self.forward(client, origin, datagrams);
@@ -287,7 +287,9 @@ impl UdpRelay {
         // Recheck access if the datagram arrived on another interface than the session's first one,
         // since its source may be spoofed.
         let is_known = |session: &Arc<UdpSession>| session.is_admitted && session.origin == origin;
-        if is_private && !session.is_some_and(is_known) && !admit(origin, &self.port, &self.shared)
+        if is_private
+            && !session.is_some_and(is_known)
+            && !admit_private_client(origin, &self.port, &self.shared)
         {
             return;
         }
@@ -298,7 +300,7 @@ impl UdpRelay {
             return;
         }
         let meters = &self.shared.meters;
-        let meter = meters.open(&self.port, catalog::Protocol::Udp, client.address);
+        let meter = meters.meter_for_connection(&self.port, catalog::Protocol::Udp, client.address);
         meter.count_call();
         if let Some(session) = self.start_session(client, origin, is_private, &meter, datagram) {
             self.sessions.insert(client, session);
@@ -315,11 +317,11 @@ impl UdpRelay {
         client: UdpClient,
         origin: ClientAddress,
         is_admitted: bool,
-        meter: &Arc<Meter>,
+        meter: &Arc<CallMeter>,
         datagram: &[u8],
     ) -> Option<Arc<UdpSession>> {
         let target = SessionTarget {
-            association: Arc::new(Association::open(
+            association: Arc::new(EndpointAssociation::open(
                 client,
                 &self.port,
                 &self.shared,
@@ -333,7 +335,7 @@ impl UdpRelay {
             origin,
             is_admitted,
             target: Mutex::new(Some(target)),
-            seat: self.shared.admit_session(self.port.address)?,
+            seat: self.shared.admit_udp_session(self.port.address)?,
             is_single: AtomicBool::new(true),
         });
         if !session.may_proceed(&self.port, &self.shared) {
@@ -353,11 +355,11 @@ impl UdpRelay {
     }
 }
 
-fn origin_of(meta: &RecvMeta) -> ClientAddress {
+fn client_address_of(meta: &RecvMeta) -> ClientAddress {
     let arrival = meta.interface_index.zip(meta.dst_ip);
     ClientAddress {
         address: meta.addr,
-        arrival: arrival.map(|(interface, destination)| Arrival {
+        arrival: arrival.map(|(interface, destination)| DatagramArrival {
             interface,
             destination,
         }),
@@ -383,7 +385,7 @@ struct UdpSession {
 /// The current endpoint of a session, with the datagrams to resend if it refuses them.
 #[derive(Debug)]
 struct SessionTarget {
-    association: Arc<Association>,
+    association: Arc<EndpointAssociation>,
     /// Datagrams of the latest batch, and all that followed a refusal.
     latest: Vec<Vec<u8>>,
     /// Number of the latest batch.
@@ -392,14 +394,16 @@ struct SessionTarget {
 
 impl UdpSession {
     /// Returns the current association with an endpoint; `None` after the session has ended.
-    fn association(&self) -> Option<Arc<Association>> {
+    fn association(&self) -> Option<Arc<EndpointAssociation>> {
         Some(lock(&self.target).as_ref()?.association.clone())
     }
 
     /// Returns whether the client may use the endpoint that was just selected. The route may have
     /// turned private since its datagram arrived.
     fn may_proceed(&self, port: &ServedPort, shared: &ProxyState) -> bool {
-        self.is_admitted || !port.gate.is_private() || admit(self.origin, port, shared)
+        self.is_admitted
+            || !port.gate.is_private()
+            || admit_private_client(self.origin, port, shared)
     }
 
     /// Sends a datagram to the endpoint. Returns `false` if the client needs another session.
@@ -407,7 +411,7 @@ impl UdpSession {
         let mut target = lock(&self.target);
         let target = target
             .as_mut()
-            .filter(|_| !self.seat.evicted().is_cancelled());
+            .filter(|_| !self.seat.eviction_flag().is_cancelled());
         let Some(target) =
             target.filter(|target| !target.association.endpoint.upstream().is_retired())
         else {
@@ -419,7 +423,7 @@ impl UdpSession {
         if is_next && !target.association.refused.is_cancelled() {
             target.latest.clear();
         }
-        if target.latest.len() < RESEND_MAX {
+        if target.latest.len() < RESENT_DATAGRAMS_MAX {
             target.latest.push(datagram.to_vec());
         }
         true
@@ -436,7 +440,7 @@ impl UdpSession {
         let mut target = lock(&self.target);
         let (Some(target), Some(association)) = (
             target.as_mut(),
-            Association::open(self.client, port, shared, tried),
+            EndpointAssociation::open(self.client, port, shared, tried),
         ) else {
             return false;
         };
@@ -453,7 +457,7 @@ impl UdpSession {
 
 /// Link between a UDP session and one endpoint. It is replaced if the endpoint refuses a datagram.
 #[derive(Debug)]
-struct Association {
+struct EndpointAssociation {
     transport: DatagramTransport,
     endpoint: SelectedEndpoint,
     /// Cancelled when [`Self::send`] fails because of a refusal, which the system reports only
@@ -469,7 +473,7 @@ enum DatagramTransport {
     Tunnel(tunnel::datagrams::TunnelUdpSession),
 }
 
-impl Association {
+impl EndpointAssociation {
     /// Opens an association with the next endpoint that is not in `tried`. Endpoints that turn out
     /// to be unreachable are added to `tried`.
     fn open(
@@ -480,7 +484,7 @@ impl Association {
     ) -> Option<Self> {
         let affinity = shared.affinity(client.address.ip(), port);
         loop {
-            let endpoint = port.pick(affinity, tried)?;
+            let endpoint = port.pick_endpoint(affinity, tried)?;
             let destination = endpoint.destination();
             let refused = CancellationToken::new();
             let transport = match destination.tunnel {
@@ -508,7 +512,7 @@ impl Association {
                         refused,
                     });
                 }
-                Err(error) if is_shortage(&error) => return None,
+                Err(error) if is_out_of_sockets(&error) => return None,
                 Err(_) => record_unreachable(port, &endpoint, tried),
             }
         }
@@ -519,7 +523,7 @@ impl Association {
         let is_sent = match &self.transport {
             DatagramTransport::Socket(socket) => {
                 match send(socket, self.endpoint.destination(), datagram) {
-                    Err(error) if is_refusal(&error) => return self.refused.cancel(),
+                    Err(error) if is_endpoint_unreachable(&error) => return self.refused.cancel(),
                     sent => sent.is_ok(),
                 }
             }
@@ -560,7 +564,7 @@ pub(super) fn take_error(socket: &UdpSocket) -> io::Result<()> {
 
 /// Passes one reply of an instance to `pass`. Fails if there is none.
 pub(super) fn receive(socket: &UdpSocket, pass: impl FnOnce(&[u8])) -> io::Result<()> {
-    REPLY.with_borrow_mut(|buffer| {
+    REPLY_BUFFER.with_borrow_mut(|buffer| {
         socket
             .try_recv(buffer)
             .map(|length| pass(&buffer[..length]))
@@ -568,24 +572,25 @@ pub(super) fn receive(socket: &UdpSocket, pass: impl FnOnce(&[u8])) -> io::Resul
 }
 
 /// Returns whether the error concerns the endpoint, and not one datagram.
-pub(super) fn is_refusal(error: &io::Error) -> bool {
+pub(super) fn is_endpoint_unreachable(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionRefused || is_host_unreachable(error)
 }
 
 /// Returns whether this host has no descriptor or no port for a socket.
-fn is_shortage(error: &io::Error) -> bool {
+fn is_out_of_sockets(error: &io::Error) -> bool {
     sys::process::descriptors::is_exhaustion(error) || error.kind() == io::ErrorKind::AddrInUse
 }
 
 /// Opens a socket to an instance.
 pub(super) fn connect(destination: Destination, shared: &ProxyState) -> io::Result<UdpSocket> {
     let instance = destination.address;
-    let bind = |instance: SocketAddr| std::net::UdpSocket::bind(any_source(instance.ip()));
+    let bind =
+        |instance: SocketAddr| std::net::UdpSocket::bind(unspecified_source_for(instance.ip()));
     let entrance = shared.namespaces.get(instance.ip());
-    let (socket, instance) =
-        net::namespace::socket(instance, entrance, bind).inspect_err(|error| {
-            if is_shortage(error) {
-                shared.sessions.shed();
+    let (socket, instance) = net::namespace::socket_in_namespace(instance, entrance, bind)
+        .inspect_err(|error| {
+            if is_out_of_sockets(error) {
+                shared.sessions.evict_batch();
             }
         })?;
     net::address_ownership::bind_to_bridge(destination.residence, &socket, instance);
@@ -629,7 +634,7 @@ impl ReplyRelay {
         while let Some(association) = self.session.association() {
             let left = self
                 .idle_timeout()
-                .saturating_sub(seat.idle(Instant::now()));
+                .saturating_sub(seat.idle_time(Instant::now()));
             if left.is_zero() || self.socket.strong_count() == 0 {
                 break;
             }
@@ -637,17 +642,17 @@ impl ReplyRelay {
             // An idle session needs no periodic check, so it sleeps until its timeout.
             let pause = match has_relay && tried.is_empty() {
                 true => left,
-                false => left.min(CHECK_INTERVAL),
+                false => left.min(SESSION_CHECK_INTERVAL),
             };
             let outcome = tokio::select! {
-                passed = self.pass_reply(&association) => passed,
+                passed = self.relay_one_reply(&association) => passed,
                 () = association.refused.cancelled() => Err(io::ErrorKind::ConnectionRefused.into()),
                 () = tokio::time::sleep(pause) => {
                     tried.clear();
                     continue;
                 }
                 () = self.relay_stop.cancelled(), if has_relay => continue,
-                () = seat.evicted().cancelled() => break,
+                () = seat.eviction_flag().cancelled() => break,
                 () = self.shared.cut_off.cancelled() => break,
                 () = self.shared.closing.cancelled(), if !self.shared.closing.is_cancelled() => continue,
             };
@@ -690,17 +695,17 @@ impl ReplyRelay {
 
     fn idle_timeout(&self) -> Duration {
         if self.shared.closing.is_cancelled() {
-            IDLE_TIMEOUT_CROWDED
+            NEAR_CAPACITY_IDLE_TIMEOUT
         } else if self.session.is_single.load(Relaxed) || self.guard.port.is_closed() {
-            IDLE_TIMEOUT_SINGLE
+            SINGLE_DATAGRAM_IDLE_TIMEOUT
         } else {
-            IDLE_TIMEOUT
+            SESSION_IDLE_TIMEOUT
         }
     }
 
     /// Waits for one reply and passes it on. Fails if there is none, or if the endpoint has refused
     /// a datagram. Cancel safe.
-    async fn pass_reply(&self, association: &Association) -> io::Result<()> {
+    async fn relay_one_reply(&self, association: &EndpointAssociation) -> io::Result<()> {
         let pass = |reply: &[u8]| {
             self.session.seat.touch(Instant::now());
             // A reply that cannot be sent is dropped, as anywhere else on a UDP path.

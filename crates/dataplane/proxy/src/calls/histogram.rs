@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 const BUCKETS_PER_DOUBLING: f32 = 8.0;
 /// Number of buckets. The last one holds all times of 66 min or more.
-const BUCKETS: usize = 1 << u8::BITS;
+const BUCKET_COUNT: usize = 1 << u8::BITS;
 
 /// Counts by bucket, in the order of the buckets and without empty ones.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub struct Histogram(Vec<(u8, u64)>);
 
 /// Histogram that many tasks write.
 #[derive(Debug)]
-pub(crate) struct AtomicHistogram([AtomicU64; BUCKETS]);
+pub(crate) struct AtomicHistogram([AtomicU64; BUCKET_COUNT]);
 
 impl Histogram {
     /// Records `count` calls that took `time`.
@@ -79,7 +79,7 @@ impl From<Vec<(u8, u64)>> for Histogram {
 
 impl Default for AtomicHistogram {
     fn default() -> Self {
-        Self([const { AtomicU64::new(0) }; BUCKETS])
+        Self([const { AtomicU64::new(0) }; BUCKET_COUNT])
     }
 }
 

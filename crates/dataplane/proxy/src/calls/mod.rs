@@ -26,18 +26,18 @@ pub use self::{histogram::Histogram, undetectable_errors::UndetectableErrors};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallSample {
     /// All calls, by service and source.
-    pub calls: Vec<Calls>,
+    pub calls: Vec<SourceCallCounts>,
     /// The same calls by the instance at which they ended, if they reached one.
-    pub instances: Vec<InstanceCalls>,
+    pub instances: Vec<InstanceCallCounts>,
 }
 
 /// Calls from one source to one service since the last reading.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Calls {
+pub struct SourceCallCounts {
     /// Name of the called service.
     pub service: String,
     /// Origin of the calls.
-    pub source: Source,
+    pub source: CallSource,
     /// Kind of the calls.
     pub unit: Unit,
     /// Number of calls.
@@ -54,9 +54,10 @@ pub struct Calls {
     pub unseen: UndetectableErrors,
 }
 
-/// Calls that ended at one instance since the last reading. The fields are those of [`Calls`].
+/// Calls that ended at one instance since the last reading. The fields are those of
+/// [`SourceCallCounts`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InstanceCalls {
+pub struct InstanceCallCounts {
     pub name: InstanceName,
     pub total: u64,
     pub errors: u64,
@@ -126,7 +127,7 @@ impl InstanceName {
 
 /// Origin of calls, as far as the data plane knows it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Source {
+pub enum CallSource {
     /// Any client: the data plane does not tell them apart.
     #[default]
     Unknown,
@@ -159,7 +160,7 @@ pub enum Unit {
 
 /// Inputs that a data plane needs to read its call counters.
 #[derive(Debug, Clone, Copy)]
-pub struct ReadingContext<'a> {
+pub struct CounterReadContext<'a> {
     /// Current routes.
     pub routes: &'a Routes,
     /// Whether any containers use the host network. Only their cgroups distinguish them from other
@@ -169,7 +170,7 @@ pub struct ReadingContext<'a> {
 
 /// Returns the increase of a counter since it was `earlier`. A counter that has decreased was
 /// reset, by a restart or by an operator.
-pub fn increase(count: u64, earlier: u64) -> u64 {
+pub fn counter_increase(count: u64, earlier: u64) -> u64 {
     count.checked_sub(earlier).unwrap_or(count)
 }
 
@@ -186,13 +187,13 @@ impl<K> Default for CounterDeltas<K> {
 impl<K: Ord + Clone> CounterDeltas<K> {
     /// Returns the counters that have grown, with their increase. The first reading returns none,
     /// since its counts may be of any age.
-    pub fn advance(&mut self, counters: BTreeMap<K, u64>) -> Vec<(K, u64)> {
+    pub fn update_and_diff(&mut self, counters: BTreeMap<K, u64>) -> Vec<(K, u64)> {
         let Some(before) = self.0.replace(counters) else {
             return Vec::new();
         };
         let increases = self.0.iter().flatten().filter_map(|(key, count)| {
             let earlier = before.get(key).copied().unwrap_or(0);
-            let increase = increase(*count, earlier);
+            let increase = counter_increase(*count, earlier);
             (increase > 0).then(|| (key.clone(), increase))
         });
         increases.collect()
@@ -206,9 +207,9 @@ mod tests {
     #[test]
     fn increase_skips_the_first_reading_and_follows_resets() {
         let mut increase = CounterDeltas::default();
-        assert_eq!(increase.advance([("a", 7), ("b", 9)].into()), []);
+        assert_eq!(increase.update_and_diff([("a", 7), ("b", 9)].into()), []);
         let next = [("a", 7), ("b", 12), ("c", 1)];
-        assert_eq!(increase.advance(next.into()), [("b", 3), ("c", 1)]);
-        assert_eq!(increase.advance([("b", 2)].into()), [("b", 2)]);
+        assert_eq!(increase.update_and_diff(next.into()), [("b", 3), ("c", 1)]);
+        assert_eq!(increase.update_and_diff([("b", 2)].into()), [("b", 2)]);
     }
 }

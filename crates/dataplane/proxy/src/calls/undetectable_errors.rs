@@ -9,7 +9,7 @@ pub struct UndetectableErrors(u32);
 
 /// Description of each bit, by bit index. Each completes the sentence "Errors of this service do
 /// not include …".
-const PHRASES: [&str; 10] = [
+const ERROR_KIND_DESCRIPTIONS: [&str; 10] = [
     "clients that give up, cut-off bodies, gRPC statuses and refused connections on hosts with an older agent",
     "any failure of the connections that the kernel makes directly",
     "connections refused at its closed port, which the agent cannot observe",
@@ -26,17 +26,17 @@ impl UndetectableErrors {
     /// The empty set: all errors are detected.
     pub const NONE: Self = Self(0);
     /// Errors that are not counted by older agents, which do not report this set.
-    pub const OLDER_AGENT: Self = Self(1 << 0);
+    pub const UNCOUNTED_BY_OLDER_AGENT: Self = Self(1 << 0);
     /// The kernel data plane detects no errors at all.
-    pub const KERNEL: Self = Self(1 << 1);
-    pub const REFUSALS: Self = Self(1 << 2);
-    pub const BUILTIN_CONTENT: Self = Self(1 << 3);
-    pub const HAPROXY_CONTENT: Self = Self(1 << 4);
-    pub const HAPROXY_GRPC: Self = Self(1 << 5);
-    pub const HAPROXY_ABORTS: Self = Self(1 << 6);
-    pub const ENVOY_CONTENT: Self = Self(1 << 7);
+    pub const ALL_KERNEL_PLANE_ERRORS: Self = Self(1 << 1);
+    pub const REFUSED_CONNECTIONS: Self = Self(1 << 2);
+    pub const BUILTIN_PAYLOAD_ERRORS: Self = Self(1 << 3);
+    pub const HAPROXY_PAYLOAD_ERRORS: Self = Self(1 << 4);
+    pub const HAPROXY_GRPC_STATUSES: Self = Self(1 << 5);
+    pub const HAPROXY_CLIENT_ABORTS: Self = Self(1 << 6);
+    pub const ENVOY_ESTABLISHED_CONNECTION_ERRORS: Self = Self(1 << 7);
     pub const ENVOY_GRPC_ABORTS: Self = Self(1 << 8);
-    pub const ENVOY_ENDPOINTS: Self = Self(1 << 9);
+    pub const ENVOY_WITHOUT_CLUSTER_STATS: Self = Self(1 << 9);
 
     /// Adds the kinds of another set.
     pub fn add(&mut self, other: Self) {
@@ -44,11 +44,11 @@ impl UndetectableErrors {
     }
 
     /// Returns a phrase for each kind.
-    pub fn phrases(self) -> Vec<String> {
-        let known = (0..).zip(PHRASES);
+    pub fn descriptions(self) -> Vec<String> {
+        let known = (0..).zip(ERROR_KIND_DESCRIPTIONS);
         let known = known.filter(|(bit, _)| self.0 & (1_u32 << bit) != 0);
         let mut phrases = Vec::from_iter(known.map(|(_, phrase)| phrase.to_owned()));
-        if self.0 >> PHRASES.len() != 0 {
+        if self.0 >> ERROR_KIND_DESCRIPTIONS.len() != 0 {
             phrases.push("further kinds, which only a newer agent can name".to_owned());
         }
         phrases

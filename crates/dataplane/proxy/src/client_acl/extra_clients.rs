@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of an interface name: `IFNAMSIZ` without the terminating NUL.
-const NAME_BYTES_MAX: usize = 15;
+const INTERFACE_NAME_BYTES_MAX: usize = 15;
 
 /// One entry of the [list of additional allowed clients](super::PRIVATE_CLIENTS_SETTING).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,11 +27,11 @@ pub enum AllowedClient {
 pub struct AllowedClientError(String);
 
 impl AllowedClient {
-    pub(super) fn has_address(&self, ip: IpAddr) -> bool {
+    pub(super) fn matches_address(&self, ip: IpAddr) -> bool {
         matches!(self, Self::Network(network) if network.contains(&ip))
     }
 
-    pub(super) fn has_interface(&self, name: &str) -> bool {
+    pub(super) fn matches_interface(&self, name: &str) -> bool {
         let Self::Interface(pattern) = self else {
             return false;
         };
@@ -60,7 +60,8 @@ fn is_interface_pattern(text: &str) -> bool {
     // The kernel allows interface names such as `10.0.0` and `10.0.0.0-9`, but here they are
     // mistyped networks.
     let has_letter = name.contains(|char: char| char.is_ascii_alphabetic());
-    text == "*" || (has_letter && name.len() <= NAME_BYTES_MAX && name.chars().all(is_allowed))
+    text == "*"
+        || (has_letter && name.len() <= INTERFACE_NAME_BYTES_MAX && name.chars().all(is_allowed))
 }
 
 impl fmt::Display for AllowedClient {

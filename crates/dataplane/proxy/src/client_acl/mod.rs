@@ -7,7 +7,7 @@
 //! immediately.
 //!
 //! The module [`rules`] makes the decision, and [`route_cache`] briefly caches the kernel's routes
-//! and interfaces. A [`PortGate`] holds the state of one port.
+//! and interfaces. A [`PortAccessState`] holds the state of one port.
 //!
 //! If the kernel query fails, the client is refused.
 
@@ -22,11 +22,11 @@ use std::{net::IpAddr, sync::Mutex, time::Instant};
 
 use sys::{lock, log::repeated_failure::RepeatedFailure};
 
-use self::route_cache::{HostKernel, Topology};
+use self::route_cache::{HostKernel, RouteCache};
 pub use self::{
     extra_clients::{AllowedClient, AllowedClientError},
-    port_gate::PortGate,
-    rules::{Arrival, ClientAddress},
+    port_gate::PortAccessState,
+    rules::{ClientAddress, DatagramArrival},
 };
 
 /// The environment variable that lists additional allowed clients.
@@ -36,7 +36,7 @@ pub const PRIVATE_CLIENTS_SETTING: &str = "SIDECAR_PRIVATE_CLIENTS";
 #[derive(Debug)]
 pub struct ClientAcl {
     named: Vec<AllowedClient>,
-    topology: Mutex<Topology<HostKernel>>,
+    topology: Mutex<RouteCache<HostKernel>>,
     /// Rate-limits the warning about failed kernel queries.
     failure: Mutex<RepeatedFailure>,
 }
@@ -46,7 +46,7 @@ impl ClientAcl {
     pub fn new(named: &[AllowedClient]) -> Self {
         Self {
             named: named.to_vec(),
-            topology: Mutex::new(Topology::new(HostKernel)),
+            topology: Mutex::new(RouteCache::new(HostKernel)),
             failure: Mutex::default(),
         }
     }
@@ -56,8 +56,8 @@ impl ClientAcl {
     pub fn admits(&self, client: ClientAddress, host: Option<IpAddr>) -> bool {
         let now = Instant::now();
         let mut topology = lock(&self.topology);
-        topology.forget_stale(now);
-        let verdict = rules::admits(client, &self.named, host, &mut topology);
+        topology.clear_if_expired(now);
+        let verdict = rules::is_client_allowed(client, &self.named, host, &mut topology);
         drop(topology);
         verdict.unwrap_or_else(|error| {
             let is_first = lock(&self.failure).record_failure(now);

@@ -14,18 +14,18 @@ use std::{
 use sys::lock;
 
 /// Maximum number of refused clients that a port remembers.
-const CLIENTS_MAX: usize = 8;
+const REMEMBERED_REFUSED_CLIENTS_MAX: usize = 8;
 
 /// State of the access control at one port.
 #[derive(Debug, Default)]
-pub struct PortGate {
+pub struct PortAccessState {
     is_private: AtomicBool,
     refused: AtomicU64,
     /// The most recently refused clients, without duplicates, the latest last.
     refused_clients: Mutex<Vec<IpAddr>>,
 }
 
-impl PortGate {
+impl PortAccessState {
     /// Applies a route's privacy, and calls `replace_endpoints` to install its endpoints. The gate
     /// is private for as long as a private endpoint can be selected, so callers must check
     /// [`Self::is_private`] after selecting.
@@ -44,7 +44,7 @@ impl PortGate {
     pub fn record_refusal(&self, client: IpAddr) -> bool {
         let mut clients = lock(&self.refused_clients);
         clients.retain(|other| *other != client);
-        if clients.len() == CLIENTS_MAX {
+        if clients.len() == REMEMBERED_REFUSED_CLIENTS_MAX {
             clients.remove(0);
         }
         clients.push(client);
@@ -52,7 +52,7 @@ impl PortGate {
     }
 
     /// Number of refused connections, requests and datagrams.
-    pub fn refused(&self) -> u64 {
+    pub fn refused_count(&self) -> u64 {
         self.refused.load(Relaxed)
     }
 
@@ -68,19 +68,19 @@ mod tests {
 
     #[test]
     fn gate_remembers_the_latest_clients_once_each() {
-        let gate = PortGate::default();
+        let gate = PortAccessState::default();
         let client = |last| IpAddr::from([10, 0, 0, last]);
         assert!(gate.record_refusal(client(1)));
         for last in (1..=9).chain([5, 5]) {
             assert!(!gate.record_refusal(client(last)));
         }
         assert_eq!(gate.refused_clients(), [2, 3, 4, 6, 7, 8, 9, 5].map(client));
-        assert_eq!(gate.refused(), 12);
+        assert_eq!(gate.refused_count(), 12);
     }
 
     #[test]
     fn gate_is_private_while_private_endpoints_come_and_go() {
-        let gate = PortGate::default();
+        let gate = PortAccessState::default();
         gate.apply_route(false, || assert!(!gate.is_private()));
         gate.apply_route(true, || assert!(gate.is_private()));
         gate.apply_route(false, || assert!(gate.is_private()));

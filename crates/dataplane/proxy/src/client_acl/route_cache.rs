@@ -15,7 +15,7 @@ use net::interfaces::{self, Interface, NextHop};
 /// Time after which the whole cache is cleared.
 pub(super) const CACHE_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of cached next hops. Further addresses are looked up every time.
-pub(super) const NEXT_HOPS_MAX: usize = 4096;
+pub(super) const CACHED_NEXT_HOPS_MAX: usize = 4096;
 
 /// Source of routes and interfaces, so that tests can replace the kernel.
 pub(super) trait RoutingSource {
@@ -30,7 +30,7 @@ pub(super) struct HostKernel;
 
 impl RoutingSource for HostKernel {
     fn next_hop(&mut self, address: SocketAddr) -> io::Result<NextHop> {
-        interfaces::way_to(address)
+        interfaces::next_hop_to(address)
     }
 
     #[cfg(target_os = "linux")]
@@ -54,7 +54,7 @@ pub(super) struct ClientInterface {
 
 /// Cache of the kernel's recent responses about routes and interfaces.
 #[derive(Debug)]
-pub(super) struct Topology<K> {
+pub(super) struct RouteCache<K> {
     pub(super) kernel: K,
     /// When the cache was last cleared.
     since: Option<Instant>,
@@ -64,7 +64,7 @@ pub(super) struct Topology<K> {
     interfaces: HashMap<u32, ClientInterface>,
 }
 
-impl<K: RoutingSource> Topology<K> {
+impl<K: RoutingSource> RouteCache<K> {
     pub(super) fn new(kernel: K) -> Self {
         Self {
             kernel,
@@ -75,7 +75,7 @@ impl<K: RoutingSource> Topology<K> {
     }
 
     /// Clears the cache if it has expired.
-    pub(super) fn forget_stale(&mut self, now: Instant) {
+    pub(super) fn clear_if_expired(&mut self, now: Instant) {
         let is_fresh = |since| now.saturating_duration_since(since) < CACHE_TTL;
         if self.since.is_some_and(is_fresh) {
             return;
@@ -91,7 +91,7 @@ impl<K: RoutingSource> Topology<K> {
             return Ok(*way);
         }
         let way = self.kernel.next_hop(address)?;
-        if self.next_hops.len() < NEXT_HOPS_MAX {
+        if self.next_hops.len() < CACHED_NEXT_HOPS_MAX {
             self.next_hops.insert(address, way);
         }
         Ok(way)
@@ -116,7 +116,10 @@ impl<K: RoutingSource> Topology<K> {
 /// the bridge has a client.
 fn client_interfaces(all: &[Interface], host: Option<IpAddr>) -> HashMap<u32, ClientInterface> {
     let is_decided = |interface: &&Interface| {
-        interface.kind != "bridge" || interfaces::ports(interface, all).next().is_some()
+        interface.kind != "bridge"
+            || interfaces::member_interfaces(interface, all)
+                .next()
+                .is_some()
     };
     let entry = |interface: &Interface| {
         let client_interface = ClientInterface {

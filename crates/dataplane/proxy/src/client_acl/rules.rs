@@ -1,4 +1,4 @@
-//! Rules for which clients are admitted. No I/O, except for the queries to a [`Topology`].
+//! Rules for which clients are admitted. No I/O, except for the queries to a [`RouteCache`].
 //!
 //! The source address of a TCP client is genuine, since the client has received the SYN-ACK. The
 //! kernel's route to that address therefore shows where the client is. The source of a datagram can
@@ -9,11 +9,11 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use net::interfaces::{LOOPBACK, NextHop};
+use net::interfaces::{LOOPBACK_INDEX, NextHop};
 
 use super::{
     AllowedClient,
-    route_cache::{RoutingSource, Topology},
+    route_cache::{RouteCache, RoutingSource},
 };
 
 /// Source address of a connection or datagram, with the arrival details needed to detect spoofing.
@@ -22,12 +22,12 @@ pub struct ClientAddress {
     /// Source address.
     pub address: SocketAddr,
     /// Arrival of a datagram, if the system reports it.
-    pub arrival: Option<Arrival>,
+    pub arrival: Option<DatagramArrival>,
 }
 
 /// The interface and destination address at which a datagram reached this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Arrival {
+pub struct DatagramArrival {
     /// Index of the interface.
     pub interface: u32,
     /// Destination address.
@@ -45,7 +45,7 @@ impl ClientAddress {
     pub fn is_obviously_local(self, bind: IpAddr) -> bool {
         let ip = self.ip();
         let is_own = ip == bind || ip.is_loopback();
-        is_own && (self.arrival).is_none_or(|arrival| arrival.interface == LOOPBACK)
+        is_own && (self.arrival).is_none_or(|arrival| arrival.interface == LOOPBACK_INDEX)
     }
 }
 
@@ -53,13 +53,13 @@ impl ClientAddress {
 ///
 /// # Errors
 /// When a kernel query fails.
-pub(super) fn admits(
+pub(super) fn is_client_allowed(
     client: ClientAddress,
     named: &[AllowedClient],
     host: Option<IpAddr>,
-    topology: &mut Topology<impl RoutingSource>,
+    topology: &mut RouteCache<impl RoutingSource>,
 ) -> io::Result<bool> {
-    let mut rules = Rules {
+    let mut rules = AccessCheck {
         client,
         named,
         host,
@@ -71,14 +71,14 @@ pub(super) fn admits(
     }
 }
 
-struct Rules<'a, K> {
+struct AccessCheck<'a, K> {
     client: ClientAddress,
     named: &'a [AllowedClient],
     host: Option<IpAddr>,
-    topology: &'a mut Topology<K>,
+    topology: &'a mut RouteCache<K>,
 }
 
-impl<K: RoutingSource> Rules<'_, K> {
+impl<K: RoutingSource> AccessCheck<'_, K> {
     fn admits_address(&mut self) -> io::Result<bool> {
         if self.is_in_allowed_network() {
             return Ok(true);
@@ -97,9 +97,9 @@ impl<K: RoutingSource> Rules<'_, K> {
 
     /// Checks the interface before the source address, so that a flood from many sources causes few
     /// kernel queries.
-    fn admits_datagram(&mut self, arrival: Arrival) -> io::Result<bool> {
+    fn admits_datagram(&mut self, arrival: DatagramArrival) -> io::Result<bool> {
         let index = arrival.interface;
-        if index == LOOPBACK || self.is_allowed_interface(index)? {
+        if index == LOOPBACK_INDEX || self.is_allowed_interface(index)? {
             return Ok(true);
         }
         // The return path may use another interface: Cilium receives on the pod's interface, and
@@ -125,7 +125,7 @@ impl<K: RoutingSource> Rules<'_, K> {
 
     fn is_in_allowed_network(&self) -> bool {
         let ip = self.client.ip();
-        self.named.iter().any(|named| named.has_address(ip))
+        self.named.iter().any(|named| named.matches_address(ip))
     }
 
     fn is_allowed_interface(&mut self, index: u32) -> io::Result<bool> {
@@ -133,7 +133,7 @@ impl<K: RoutingSource> Rules<'_, K> {
             return Ok(false);
         };
         let mut named = self.named.iter();
-        Ok(named.any(|named| named.has_interface(&interface.name)))
+        Ok(named.any(|named| named.matches_interface(&interface.name)))
     }
 
     fn leads_to_containers(&mut self, index: u32) -> io::Result<bool> {

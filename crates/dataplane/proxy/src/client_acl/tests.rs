@@ -3,10 +3,10 @@
 use std::{io, net::SocketAddr};
 
 use ipnet::IpNet;
-use net::interfaces::{Interface, LOOPBACK, NextHop};
+use net::interfaces::{Interface, LOOPBACK_INDEX, NextHop};
 
 use super::{
-    route_cache::{CACHE_TTL, NEXT_HOPS_MAX, RoutingSource},
+    route_cache::{CACHE_TTL, CACHED_NEXT_HOPS_MAX, RoutingSource},
     *,
 };
 
@@ -66,12 +66,12 @@ fn interface(index: u32, name: &str, kind: &str, master: Option<u32>) -> Interfa
     }
 }
 
-fn topology() -> Topology<FakeKernel> {
+fn topology() -> RouteCache<FakeKernel> {
     let card = Interface {
         addresses: vec![ip(HOST)],
         ..interface(LAN, "eth0", "", None)
     };
-    Topology::new(FakeKernel {
+    RouteCache::new(FakeKernel {
         interfaces: vec![
             card,
             interface(DOCKER, "docker0", "bridge", None),
@@ -105,7 +105,7 @@ fn connection(source: &str) -> ClientAddress {
 }
 
 fn datagram(source: &str, interface: u32, destination: &str) -> ClientAddress {
-    let arrival = Arrival {
+    let arrival = DatagramArrival {
         interface,
         destination: ip(destination),
     };
@@ -118,10 +118,10 @@ fn datagram(source: &str, interface: u32, destination: &str) -> ClientAddress {
 fn admits(
     client: ClientAddress,
     named: &str,
-    topology: &mut Topology<FakeKernel>,
+    topology: &mut RouteCache<FakeKernel>,
 ) -> io::Result<bool> {
     let named = named.split_whitespace().map(|item| item.parse().unwrap());
-    rules::admits(client, &Vec::from_iter(named), Some(ip(HOST)), topology)
+    rules::is_client_allowed(client, &Vec::from_iter(named), Some(ip(HOST)), topology)
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn connection_is_judged_by_the_way_to_its_address() {
 #[test]
 fn source_of_a_datagram_must_fit_its_interface() {
     for (source, interface, destination, named, expected) in [
-        (HOST, LOOPBACK, BIND, "", true),
+        (HOST, LOOPBACK_INDEX, BIND, "", true),
         (HOST, LAN, HOST, "", true),
         ("::ffff:10.0.0.1", LAN, "::ffff:10.0.0.1", "", true),
         ("172.17.0.2", DOCKER, BIND, "", true),
@@ -183,7 +183,7 @@ fn bind_address_and_loopback_need_no_question() {
         (connection("::1"), true),
         (connection("::ffff:127.0.0.1"), true),
         (connection(HOST), false),
-        (datagram(BIND, LOOPBACK, BIND), true),
+        (datagram(BIND, LOOPBACK_INDEX, BIND), true),
         (datagram(BIND, LAN, BIND), false),
     ] {
         assert_eq!(client.is_obviously_local(ip(BIND)), expected, "{client:?}");
@@ -194,7 +194,7 @@ fn bind_address_and_loopback_need_no_question() {
 fn answers_are_kept_for_a_moment_and_failures_are_not() {
     let (mut topology, start) = (topology(), Instant::now());
     let mut container = connection("172.17.0.2");
-    topology.forget_stale(start);
+    topology.clear_if_expired(start);
     topology.kernel.is_broken = true;
     assert!(admits(container, "", &mut topology).is_err());
     topology.kernel.is_broken = false;
@@ -204,10 +204,10 @@ fn answers_are_kept_for_a_moment_and_failures_are_not() {
     let card = interface(20, "eth1", "", Some(DOCKER));
     topology.kernel.interfaces.push(card);
     container.address.set_port(40_001);
-    topology.forget_stale(start + CACHE_TTL / 2);
+    topology.clear_if_expired(start + CACHE_TTL / 2);
     assert!(admits(container, "", &mut topology).unwrap());
     assert_eq!(topology.kernel.questions, questions);
-    topology.forget_stale(start + CACHE_TTL);
+    topology.clear_if_expired(start + CACHE_TTL);
     assert!(!admits(container, "", &mut topology).unwrap());
 }
 
@@ -234,9 +234,9 @@ fn first_port_of_a_bridge_decides_at_once() {
 fn number_of_kept_ways_is_bounded() {
     let mut topology = topology();
     for _ in 0..2 {
-        for number in (0x0b00_0000_u32..).take(NEXT_HOPS_MAX + 10) {
+        for number in (0x0b00_0000_u32..).take(CACHED_NEXT_HOPS_MAX + 10) {
             topology.next_hop((number.to_be_bytes(), 1).into()).unwrap();
         }
     }
-    assert_eq!(topology.kernel.questions, NEXT_HOPS_MAX + 2 * 10);
+    assert_eq!(topology.kernel.questions, CACHED_NEXT_HOPS_MAX + 2 * 10);
 }

@@ -5,4 +5,4 @@ pub(crate) mod redirects;
 mod steering_guard;
 pub mod table_names;
 
-pub use self::redirects::{can_redirect, remove_abandoned};
+pub use self::redirects::{can_redirect, remove_abandoned_tables};

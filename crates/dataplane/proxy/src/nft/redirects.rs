@@ -34,23 +34,27 @@ use net::linux::nft::{
     batch::Batch,
     chains,
     changes::ChangeSubscription,
-    conntrack::{self, TCP, UDP},
-    expressions::{ACK, NETWORK_HEADER, TCP_FLAGS, TRANSPORT_HEADER},
+    conntrack::{self, IPPROTO_TCP, IPPROTO_UDP},
+    expressions::{
+        NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAG_ACK, TCP_FLAGS_OFFSET,
+    },
     managed_table::ManagedTable,
-    socket::{Nft, NftError},
+    socket::{NftConnection, NftError},
     table::{
-        self, Elements, PROTOCOL_AND_PORT, Ruleset, decode_socket_address, encode_socket_address,
-        protocol_and_port,
+        self, Elements, PROTOCOL_AND_PORT_TYPE, Ruleset, decode_socket_address,
+        encode_socket_address, protocol_and_port_key,
     },
 };
 
-const MAP: &str = "ports";
+const PORT_MAP_NAME: &str = "ports";
 /// Base chains with their hooks.
-const CHAINS: [(&str, u32); 2] = [("prerouting", chains::PRE_ROUTING), ("output", 3)];
-const PRIORITY: i32 = -105;
+const BASE_CHAINS: [(&str, u32); 2] = [("prerouting", chains::NF_INET_PRE_ROUTING), ("output", 3)];
+const NAT_CHAIN_PRIORITY: i32 = -105;
 /// Names of the loaded tables of legacy iptables.
-const LEGACY_TABLES: [&str; 2] = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
-const UNTRACKED: &str = "connection tracking ignores the loopback interface, or its table is full";
+const IPTABLES_TABLE_LIST_PATHS: [&str; 2] =
+    ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
+const NO_CONNTRACK_MESSAGE: &str =
+    "connection tracking ignores the loopback interface, or its table is full";
 
 /// For each ServicePort, the port number of its socket.
 type RedirectTargets = BTreeMap<PortKey, u16>;
@@ -71,7 +75,7 @@ pub(crate) struct Redirects {
     /// Subscription to nftables changes. Present once there have been ports, if the process has the
     /// privilege.
     changes: Option<ChangeSubscription>,
-    /// Input of [`sweep_flows`], once there has been a UDP port.
+    /// Input of [`run_conntrack_cleanup`], once there has been a UDP port.
     sweeps_tx: Option<watch::Sender<Arc<RedirectTargets>>>,
 }
 
@@ -85,7 +89,7 @@ impl Redirects {
         Self {
             bind,
             name,
-            table: ManagedTable::new(Ruleset { table, bind }, MAP, add_rules),
+            table: ManagedTable::new(Ruleset { table, bind }, PORT_MAP_NAME, add_rules),
             guard: SteeringGuard::new(bind, gossip_port),
             targets: Arc::default(),
             is_wanted: false,
@@ -103,7 +107,7 @@ impl Redirects {
 
     /// Redirects exactly these ports to their targets. Unless the table `is_required`, it is
     /// created only if other programs use NAT too. The [`SteeringGuard`] gets the `steered` ports.
-    pub(crate) fn set(
+    pub(crate) fn set_targets(
         &mut self,
         targets: RedirectTargets,
         steered: BTreeSet<u16>,
@@ -115,21 +119,21 @@ impl Redirects {
         if self.changes.is_none() && self.table_targets().next().is_some() {
             self.changes = ChangeSubscription::subscribe().ok();
         }
-        if self.is_wanted || is_required || self.is_needed_now() {
+        if self.is_wanted || is_required || self.has_nat_chains() {
             self.write_table();
         }
-        self.guard.set(steered);
+        self.guard.set_steered_ports(steered);
         if has_udp_changed {
-            self.sweep();
+            self.request_conntrack_cleanup();
         }
     }
 
     /// Creates the table when it becomes necessary, and repairs it after changes by other programs.
-    pub(crate) fn check(&mut self) {
-        self.guard.check();
+    pub(crate) fn create_or_repair_table(&mut self) {
+        self.guard.update_and_repair_table();
         if self.is_wanted {
             self.repair();
-        } else if self.is_needed_now() {
+        } else if self.has_nat_chains() {
             self.write_table();
         }
     }
@@ -147,51 +151,54 @@ impl Redirects {
     fn write_table(&mut self) {
         self.is_wanted = true;
         // Errors are ignored here: `repair` tries again and reports them.
-        let _ = self.table.update(Some(self.elements()));
+        let _ = self.table.update(Some(self.port_map_elements()));
         self.repair();
     }
 
     fn repair(&mut self) {
-        let rebuilt = self.table.restore();
+        let rebuilt = self.table.restore_if_changed();
         if matches!(rebuilt, Ok(true)) {
             // While the table was missing, UDP senders got no NAT entry or a different one.
-            self.sweep();
+            self.request_conntrack_cleanup();
         }
         let mut targets = self.targets.iter();
         let is_translating = targets.any(|((_, port), target)| port != target);
         self.fault = match rebuilt {
             Err(error) => Some(error.to_string()),
             Ok(_) if is_translating && conntrack::is_loopback_untracked(self.bind) => {
-                Some(UNTRACKED.to_owned())
+                Some(NO_CONNTRACK_MESSAGE.to_owned())
             }
             Ok(_) => None,
         };
     }
 
     /// Returns the reason why packets are not redirected, as of the last check.
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub(crate) fn failure_reason(&self) -> Option<String> {
         self.fault.clone()
     }
 
     /// Removes all redirects, unless the next proxy has replaced them. Stale UDP conntrack entries
     /// are deleted, so that senders follow the resulting table.
-    pub(crate) async fn release(&mut self) {
+    pub(crate) async fn clear_redirects(&mut self) {
         self.sweeps_tx = None;
         self.changes = None;
-        self.guard.remove();
+        self.guard.remove_table();
         if let Err(error) = self.table.update_if_owned(Some(Elements::new())) {
             debug!(%error, "cannot end the redirections of ports");
         }
         let targets = std::mem::take(&mut self.targets);
         if udp_redirections(&targets).next().is_some() {
             let (bind, current) = (self.bind, read_targets(&self.name).unwrap_or_default());
-            drop(sys::task::spawn_blocking(move || forget_stale_flows(bind, &current)).await);
+            drop(
+                sys::task::spawn_blocking(move || delete_stale_conntrack_entries(bind, &current))
+                    .await,
+            );
         }
     }
 
     /// Removes the table, unless a successor has replaced it.
-    pub(crate) async fn remove(&mut self) {
-        self.release().await;
+    pub(crate) async fn remove_table(&mut self) {
+        self.clear_redirects().await;
         if let Err(error) = self.table.update_if_owned(None) {
             debug!(%error, "cannot remove the table of redirections");
         }
@@ -199,7 +206,7 @@ impl Redirects {
 
     /// Returns whether a NAT chain exists: either in this table, or in another one that could take
     /// this table's ports.
-    fn is_needed_now(&self) -> bool {
+    fn has_nat_chains(&self) -> bool {
         let tables = tables_with_chain("nat");
         // The redirect table exists already: either a previous proxy left it, and its connections
         // may need it, or a firewall has restored it from a file.
@@ -211,7 +218,8 @@ impl Redirects {
         };
         let is_foreign = |table: &String| !table.starts_with("sidecar_");
         self.table_targets().next().is_some()
-            && (tables.iter().any(is_foreign) || LEGACY_TABLES.into_iter().any(has_legacy_table))
+            && (tables.iter().any(is_foreign)
+                || IPTABLES_TABLE_LIST_PATHS.into_iter().any(has_legacy_table))
     }
 
     /// Returns the targets that belong in the table. A UDP socket that is bound to its own port is
@@ -222,14 +230,14 @@ impl Redirects {
             .filter(|(port, target)| **port != (Protocol::Udp, **target))
     }
 
-    fn elements(&self) -> Elements {
+    fn port_map_elements(&self) -> Elements {
         let mut elements = Elements::new();
         for (&(protocol, port), &target) in self.table_targets() {
             let protocol = match protocol {
-                Protocol::Tcp => TCP,
-                Protocol::Udp => UDP,
+                Protocol::Tcp => IPPROTO_TCP,
+                Protocol::Udp => IPPROTO_UDP,
             };
-            let key = protocol_and_port(protocol, port);
+            let key = protocol_and_port_key(protocol, port);
             elements.insert(
                 key,
                 encode_socket_address(SocketAddr::new(self.bind, target)),
@@ -239,10 +247,10 @@ impl Redirects {
     }
 
     /// Requests the deletion of UDP conntrack entries that do not lead to the targets.
-    fn sweep(&mut self) {
+    fn request_conntrack_cleanup(&mut self) {
         if self.sweeps_tx.is_none() && udp_targets(&self.targets).next().is_some() {
             let (sweeps_tx, sweeps_rx) = watch::channel(Arc::default());
-            sys::task::spawn(sweep_flows(self.bind, sweeps_rx));
+            sys::task::spawn(run_conntrack_cleanup(self.bind, sweeps_rx));
             self.sweeps_tx = Some(sweeps_tx);
         }
         if let Some(sweeps_tx) = &self.sweeps_tx {
@@ -258,7 +266,7 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
         return false;
     }
     let table = format!("{}_test", table_name(gossip_port));
-    let mut table = ManagedTable::new(Ruleset { table, bind }, MAP, add_rules);
+    let mut table = ManagedTable::new(Ruleset { table, bind }, PORT_MAP_NAME, add_rules);
     let tried = table
         .update(Some(Elements::new()))
         .and_then(|()| table.update(None));
@@ -269,7 +277,7 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
 
 /// Removes the tables that no proxy maintains: those of a killed proxy, or those that a firewall
 /// has restored from a file.
-pub fn remove_abandoned(gossip_port: u16) {
+pub fn remove_abandoned_tables(gossip_port: u16) {
     for (name, chain_type) in [
         (redirect_table_name(gossip_port), "nat"),
         (steering_guard::guard_table_name(gossip_port), "filter"),
@@ -298,20 +306,25 @@ fn udp_redirections(targets: &RedirectTargets) -> impl Iterator<Item = (PortKey,
 
 /// Deletes stale conntrack entries whenever the targets change. Runs one sweep at a time, for the
 /// newest targets, since a sweep reads all connections of the host.
-async fn sweep_flows(bind: IpAddr, mut targets_rx: watch::Receiver<Arc<RedirectTargets>>) {
+async fn run_conntrack_cleanup(
+    bind: IpAddr,
+    mut targets_rx: watch::Receiver<Arc<RedirectTargets>>,
+) {
     while targets_rx.changed().await.is_ok() {
         let targets = targets_rx.borrow_and_update().clone();
-        drop(sys::task::spawn_blocking(move || forget_stale_flows(bind, &targets)).await);
+        drop(
+            sys::task::spawn_blocking(move || delete_stale_conntrack_entries(bind, &targets)).await,
+        );
     }
 }
 
 /// Deletes the conntrack entries of UDP senders whose datagrams do not go to the target of their
 /// port. The kernel consults the table only for the first datagram, and a steady sender would keep
 /// its entry forever.
-fn forget_stale_flows(bind: IpAddr, targets: &RedirectTargets) {
+fn delete_stale_conntrack_entries(bind: IpAddr, targets: &RedirectTargets) {
     let is_stale = |flow: &conntrack::ConntrackEntry| {
         let (requested, reached) = (flow.original.1, flow.translated.1);
-        if flow.protocol != UDP || requested.ip() != bind {
+        if flow.protocol != IPPROTO_UDP || requested.ip() != bind {
             return false;
         }
         match targets.get(&(Protocol::Udp, requested.port())) {
@@ -341,12 +354,12 @@ fn tables_with_chain(chain_type: &str) -> Vec<String> {
 
 /// Reads the map of a table. Fails if there is none.
 fn read_targets(table: &str) -> Result<RedirectTargets, NftError> {
-    let elements = table::elements(&mut Nft::open()?, table, MAP)?;
+    let elements = table::read_elements(&mut NftConnection::open()?, table, PORT_MAP_NAME)?;
     let targets = elements.iter().filter_map(|(key, value)| {
         let &[protocol, _, _, _, high, low, ..] = key.as_slice() else {
             return None;
         };
-        let protocol = if protocol == UDP {
+        let protocol = if protocol == IPPROTO_UDP {
             Protocol::Udp
         } else {
             Protocol::Tcp
@@ -363,24 +376,25 @@ fn add_rules(ruleset: &Ruleset, batch: &mut Batch) {
     let comment = owner_comment();
     ruleset.add_set(
         batch,
-        MAP,
-        PROTOCOL_AND_PORT,
+        PORT_MAP_NAME,
+        PROTOCOL_AND_PORT_TYPE,
         Some(ruleset.socket_address_type()),
     );
     let (offset, length) = ruleset.destination_field();
-    for (chain, hook) in CHAINS {
-        ruleset.add_chain(batch, chain, "nat", hook, PRIORITY);
+    for (chain, hook) in BASE_CHAINS {
+        ruleset.add_chain(batch, chain, "nat", hook, NAT_CHAIN_PRIORITY);
         ruleset.add_rule(batch, chain, &comment, &|rule| {
-            ruleset.match_bind_address(TCP, rule);
-            rule.payload(TRANSPORT_HEADER, TCP_FLAGS, 1).has_bits(ACK);
-            rule.payload(NETWORK_HEADER, offset, length)
+            ruleset.match_bind_address(IPPROTO_TCP, rule);
+            rule.load_payload(NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1)
+                .has_bits(TCP_FLAG_ACK);
+            rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
                 .dnat(ruleset.family(), None);
         });
-        for protocol in [TCP, UDP] {
+        for protocol in [IPPROTO_TCP, IPPROTO_UDP] {
             ruleset.add_rule(batch, chain, &comment, &|rule| {
                 ruleset.match_bind_address(protocol, rule);
-                rule.protocol_and_port()
-                    .map_lookup(MAP)
+                rule.load_protocol_and_port()
+                    .map_lookup(PORT_MAP_NAME)
                     .dnat(ruleset.family(), Some(ruleset.register_after_address()));
             });
         }

@@ -22,19 +22,22 @@ use tracing::debug;
 use super::table_names::{owner_comment, table_name};
 use net::linux::nft::{
     batch::Batch,
-    chains::{LOCAL_IN, PRE_ROUTING},
-    conntrack::TCP,
-    expressions::{Expressions, NETWORK_HEADER, SYN, TCP_FLAGS, TRANSPORT_HEADER},
+    chains::{NF_INET_LOCAL_IN, NF_INET_PRE_ROUTING},
+    conntrack::IPPROTO_TCP,
+    expressions::{
+        ExpressionWriter, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAG_SYN,
+        TCP_FLAGS_OFFSET,
+    },
     managed_table::ManagedTable,
-    table::{Elements, PROTOCOL_AND_PORT, Ruleset, protocol_and_port},
+    table::{Elements, PROTOCOL_AND_PORT_TYPE, Ruleset, protocol_and_port_key},
 };
 use net::linux::sock_diag::listening_sockets;
 
-const SET: &str = "steered";
-const PREROUTING: &str = "prerouting";
-const INPUT: &str = "input";
+const PORT_SET_NAME: &str = "steered";
+const PREROUTING_CHAIN: &str = "prerouting";
+const INPUT_CHAIN: &str = "input";
 /// Minimum time between two searches for the listeners of other programs.
-const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+const LISTENER_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The nftables table that guards the steered ports of one proxy.
 #[derive(Debug)]
@@ -52,7 +55,11 @@ impl SteeringGuard {
     pub(super) fn new(bind: IpAddr, gossip_port: u16) -> Self {
         let table = guard_table_name(gossip_port);
         Self {
-            table: Some(ManagedTable::new(Ruleset { table, bind }, SET, add_rules)),
+            table: Some(ManagedTable::new(
+                Ruleset { table, bind },
+                PORT_SET_NAME,
+                add_rules,
+            )),
             steered: BTreeSet::new(),
             contested: BTreeSet::new(),
             next_search: Instant::now(),
@@ -60,34 +67,34 @@ impl SteeringGuard {
     }
 
     /// Sets the ports that are steered.
-    pub(super) fn set(&mut self, steered: BTreeSet<u16>) {
+    pub(super) fn set_steered_ports(&mut self, steered: BTreeSet<u16>) {
         self.contested.retain(|port| steered.contains(port));
         self.steered = steered;
-        self.check();
+        self.update_and_repair_table();
     }
 
     /// Adds the steered ports on which another process now listens to the table, and repairs the
     /// table if another process has changed it.
-    pub(super) fn check(&mut self) {
-        self.find_contested();
+    pub(super) fn update_and_repair_table(&mut self) {
+        self.find_ports_with_other_listeners();
         let Some(table) = &mut self.table else {
             return;
         };
-        let element = |port: &u16| (protocol_and_port(TCP, *port), Vec::new());
+        let element = |port: &u16| (protocol_and_port_key(IPPROTO_TCP, *port), Vec::new());
         let elements: Elements = self.contested.iter().map(element).collect();
         if let Err(error) = table.update((!elements.is_empty()).then_some(elements)) {
             debug!(%error, "cannot guard the steered ports");
             self.table = None;
-        } else if let Err(error) = table.restore() {
+        } else if let Err(error) = table.restore_if_changed() {
             debug!(%error, "cannot check the guard of the steered ports");
         }
     }
 
-    fn find_contested(&mut self) {
+    fn find_ports_with_other_listeners(&mut self) {
         if self.steered.is_empty() || Instant::now() < self.next_search {
             return;
         }
-        self.next_search = Instant::now() + SCAN_INTERVAL;
+        self.next_search = Instant::now() + LISTENER_SCAN_INTERVAL;
         let listeners = listening_sockets(Protocol::Tcp).unwrap_or_default();
         for address in listeners.keys() {
             if address.ip().is_unspecified() && self.steered.contains(&address.port()) {
@@ -97,7 +104,7 @@ impl SteeringGuard {
     }
 
     /// Removes the table, unless a successor has replaced it.
-    pub(super) fn remove(&mut self) {
+    pub(super) fn remove_table(&mut self) {
         if let Some(mut table) = self.table.take()
             && let Err(error) = table.update_if_owned(None)
         {
@@ -111,25 +118,26 @@ pub(super) fn guard_table_name(gossip_port: u16) -> String {
 }
 
 fn add_rules(ruleset: &Ruleset, batch: &mut Batch) {
-    ruleset.add_set(batch, SET, PROTOCOL_AND_PORT, None);
+    ruleset.add_set(batch, PORT_SET_NAME, PROTOCOL_AND_PORT_TYPE, None);
     let comment = owner_comment();
-    let match_new_connection = |rule: &mut Expressions<'_, '_>| {
-        ruleset.match_bind_address(TCP, rule);
-        rule.payload(TRANSPORT_HEADER, TCP_FLAGS, 1).has_bits(SYN);
-        rule.protocol_and_port().is_in_set(SET);
+    let match_new_connection = |rule: &mut ExpressionWriter<'_, '_>| {
+        ruleset.match_bind_address(IPPROTO_TCP, rule);
+        rule.load_payload(NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1)
+            .has_bits(TCP_FLAG_SYN);
+        rule.load_protocol_and_port().is_in_set(PORT_SET_NAME);
     };
     // A client may reuse the source port of an earlier one. The input rule below would then find
     // that connection's socket in TIME_WAIT and let the SYN pass, and TCP would hand it to the
     // listener. So this rule removes such a socket first.
-    ruleset.add_chain(batch, PREROUTING, "filter", PRE_ROUTING, 0);
-    ruleset.add_rule(batch, PREROUTING, &comment, &|rule| {
+    ruleset.add_chain(batch, PREROUTING_CHAIN, "filter", NF_INET_PRE_ROUTING, 0);
+    ruleset.add_rule(batch, PREROUTING_CHAIN, &comment, &|rule| {
         let (offset, length) = ruleset.destination_field();
         match_new_connection(rule);
-        rule.payload(NETWORK_HEADER, offset, length)
+        rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
             .tproxy(ruleset.family());
     });
-    ruleset.add_chain(batch, INPUT, "filter", LOCAL_IN, 0);
-    ruleset.add_rule(batch, INPUT, &comment, &|rule| {
+    ruleset.add_chain(batch, INPUT_CHAIN, "filter", NF_INET_LOCAL_IN, 0);
+    ruleset.add_rule(batch, INPUT_CHAIN, &comment, &|rule| {
         match_new_connection(rule);
         // This socket lookup also consults the steering program, so it finds a wildcard socket only
         // while no proxy steers.

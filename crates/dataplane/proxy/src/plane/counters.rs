@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use routes::Routes;
 
 use crate::{
-    calls::{CallSample, ReadingContext},
+    calls::{CallSample, CounterReadContext},
     traffic::Traffic,
 };
 
@@ -27,6 +27,6 @@ pub trait Counters: Debug + Send + Sync {
     /// only one reader.
     fn take_calls<'a>(
         &'a self,
-        reading: ReadingContext<'a>,
+        reading: CounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallSample, String>>;
 }

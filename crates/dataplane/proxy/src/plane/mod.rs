@@ -1,8 +1,8 @@
 //! The trait that all data planes implement, and the control loop that drives each of them.
 //!
-//! A data plane implements [`Plane`], and the agent passes it to [`Planes::drive`]. The readiness
-//! check, route confirmations, the API and the web UI read only its [`Report`], so they work with
-//! any kind of data plane.
+//! A data plane implements [`Plane`], and the agent passes it to [`PlaneRunner::drive`]. The
+//! readiness check, route confirmations, the API and the web UI read only its [`Report`], so they
+//! work with any kind of data plane.
 //!
 //! Several data planes can share the ports of a host, such as the kernel data plane and the
 //! built-in proxy. Each receives every routing update (`View`) and picks the routes that it serves.
@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::{
     counters::Counters,
-    predecessor::Predecessor,
+    predecessor::PreviousProxy,
     report::{Report, Reports, ServedRoutes},
     status::PlaneDetail,
 };
@@ -47,11 +47,11 @@ pub trait Plane: Send + 'static {
 
     /// Compares the data plane with the last applied routes, repairs differences, and retries
     /// failed steps. May be called before the first `apply`.
-    fn check(&mut self) -> impl Future<Output = NextCheck> + Send;
+    fn check_and_repair(&mut self) -> impl Future<Output = NextCheck> + Send;
 
     /// Stops controlling the data plane. Unless this host is `leaving` the cluster, the next agent
     /// takes over.
-    fn end(self, leaving: bool) -> impl Future<Output = ()> + Send;
+    fn shut_down(self, leaving: bool) -> impl Future<Output = ()> + Send;
 
     /// Returns the current state.
     fn report(&self) -> Report;
@@ -63,19 +63,19 @@ pub trait Plane: Send + 'static {
 
     /// Waits for an event of the data plane itself, such as a confirmation by its process. Must be
     /// cancel safe.
-    fn event(&mut self) -> impl Future<Output = NextCheck> + Send {
+    fn wait_for_event(&mut self) -> impl Future<Output = NextCheck> + Send {
         std::future::pending()
     }
 
     /// Returns the timing of the loop.
-    fn schedule(&self) -> Schedule {
-        Schedule::default()
+    fn schedule(&self) -> CheckSchedule {
+        CheckSchedule::default()
     }
 }
 
 /// Timing of the loop for one data plane.
 #[derive(Debug)]
-pub struct Schedule {
+pub struct CheckSchedule {
     /// Interval between checks; 1 s.
     pub interval: Duration,
     /// Backoff between checks while the report has a problem; from 200 ms to 1 s.
@@ -85,7 +85,7 @@ pub struct Schedule {
     pub follows_departure: bool,
 }
 
-impl Default for Schedule {
+impl Default for CheckSchedule {
     fn default() -> Self {
         let interval = Duration::from_secs(1);
         Self {
@@ -98,7 +98,7 @@ impl Default for Schedule {
 
 /// Inputs and reports of the data planes of one process.
 #[derive(Debug, Clone)]
-pub struct Planes {
+pub struct PlaneRunner {
     /// Newest routing update. The last one stays in force when the sender is dropped.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// Newest report of each data plane.
@@ -115,7 +115,7 @@ pub struct Planes {
     pub reports_problems: bool,
 }
 
-impl Planes {
+impl PlaneRunner {
     /// Creates the inputs for a process that waits for no predecessor.
     pub fn new(views_rx: watch::Receiver<Arc<View>>, shutdown: CancellationToken) -> Self {
         let vacated = CancellationToken::new();
@@ -133,7 +133,7 @@ impl Planes {
     /// Publishes the first report of `plane`, and returns the task that drives it until the
     /// shutdown.
     pub fn drive<P: Plane>(&self, plane: P) -> impl Future<Output = ()> + Send + use<P> {
-        self.reports.register(P::NAME, plane.counters());
+        self.reports.set_counters(P::NAME, plane.counters());
         self.reports.publish(P::NAME, plane.report());
         self.clone().run(plane)
     }
@@ -160,10 +160,10 @@ impl Planes {
                     // Until routing begins, the routes of an earlier agent stay in force.
                     if view.is_routing { plane.apply(&view).await } else { None }
                 }
-                requested = plane.event() => requested,
+                requested = plane.wait_for_event() => requested,
                 () = tokio::time::sleep_until(due) => None,
             };
-            let has_failed = self.publish(&plane, &mut reporter);
+            let has_failed = self.publish_report(&plane, &mut reporter);
             if !has_failed {
                 schedule.retries.reset();
                 due = due.min(Instant::now() + schedule.interval);
@@ -173,8 +173,8 @@ impl Planes {
             }
             // Outside the `select!`, so that constant changes cannot delay a check.
             if due <= Instant::now() {
-                let requested = plane.check().await;
-                let has_failed = self.publish(&plane, &mut reporter);
+                let requested = plane.check_and_repair().await;
+                let has_failed = self.publish_report(&plane, &mut reporter);
                 due = if has_failed {
                     schedule.retries.next_deadline()
                 } else {
@@ -189,11 +189,11 @@ impl Planes {
         // If the loop ended because this host is leaving the cluster, the data plane keeps serving
         // its last routes until shutdown.
         self.shutdown.cancelled().await;
-        plane.end(self.leaving.is_cancelled()).await;
+        plane.shut_down(self.leaving.is_cancelled()).await;
     }
 
     /// Publishes the report and its problems. Returns whether a step has failed.
-    fn publish<P: Plane>(&self, plane: &P, reporter: &mut Reporter) -> bool {
+    fn publish_report<P: Plane>(&self, plane: &P, reporter: &mut Reporter) -> bool {
         let report = plane.report();
         let has_failed = report.error.is_some();
         if self.reports_problems {
@@ -201,7 +201,7 @@ impl Planes {
         }
         // Register every time, since the counters may have been replaced, as after the restart of a
         // worker.
-        self.reports.register(P::NAME, plane.counters());
+        self.reports.set_counters(P::NAME, plane.counters());
         self.reports.publish(P::NAME, report);
         has_failed
     }

@@ -6,7 +6,7 @@ use routes::Intake;
 
 /// The built-in proxy that an earlier agent has left.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Predecessor {
+pub enum PreviousProxy {
     /// No earlier proxy is running.
     #[default]
     Absent,
@@ -15,9 +15,9 @@ pub enum Predecessor {
     Running(BTreeMap<u16, Intake>),
 }
 
-impl Predecessor {
+impl PreviousProxy {
     /// Returns the interception mode in which the earlier proxy serves a port, if it still has to.
-    pub fn retained_port(&self, port: u16) -> Option<Intake> {
+    pub fn retained_port_mode(&self, port: u16) -> Option<Intake> {
         match self {
             Self::Absent => None,
             Self::Running(ports) => ports.get(&port).copied(),

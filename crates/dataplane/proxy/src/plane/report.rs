@@ -22,7 +22,7 @@ use super::{
     },
 };
 use crate::{
-    calls::{CallSample, ReadingContext},
+    calls::{CallSample, CounterReadContext},
     lock,
     traffic::Traffic,
 };
@@ -46,7 +46,7 @@ impl PlaneStatus {
             ..ServedRoutes::default()
         };
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            for (number, port) in self.of_protocol(protocol) {
+            for (number, port) in self.ports_of_protocol(protocol) {
                 match port.listen {
                     ListenState::Starting => served.routes = 0,
                     ListenState::Listening => {}
@@ -74,7 +74,7 @@ impl Report {
 
     /// Returns whether the data plane serves version `routes` of the routes or a newer one, or has
     /// no clients.
-    pub fn serves(&self, routes: u64) -> bool {
+    pub fn serves_routes_version(&self, routes: u64) -> bool {
         self.served.iter().all(|served| served.routes >= routes)
     }
 }
@@ -113,7 +113,7 @@ impl Reports {
     }
 
     /// Replaces or removes the counters of a data plane.
-    pub fn register(&self, name: &'static str, counters: Option<Arc<dyn Counters>>) {
+    pub fn set_counters(&self, name: &'static str, counters: Option<Arc<dyn Counters>>) {
         let mut registered = lock(&self.counters);
         match counters {
             Some(counters) => registered.insert(name, counters),
@@ -150,7 +150,7 @@ impl Reports {
     }
 
     /// Returns the status of the built-in proxy, if it runs.
-    pub fn builtin(&self) -> Option<Arc<PlaneStatus>> {
+    pub fn builtin_status(&self) -> Option<Arc<PlaneStatus>> {
         self.reports_tx
             .borrow()
             .values()
@@ -161,7 +161,7 @@ impl Reports {
     }
 
     /// Returns the status of the kernel data plane, if it runs.
-    pub fn kernel(&self) -> Option<Arc<KernelStatus>> {
+    pub fn kernel_status(&self) -> Option<Arc<KernelStatus>> {
         self.reports_tx
             .borrow()
             .values()
@@ -172,7 +172,7 @@ impl Reports {
     }
 
     /// Returns the status of the HAProxy data plane, if it runs.
-    pub fn haproxy(&self) -> Option<Arc<HaproxyStatus>> {
+    pub fn haproxy_status(&self) -> Option<Arc<HaproxyStatus>> {
         self.reports_tx
             .borrow()
             .values()
@@ -183,7 +183,7 @@ impl Reports {
     }
 
     /// Returns the status of the xDS server, if it runs.
-    pub fn envoy(&self) -> Option<Arc<EnvoyStatus>> {
+    pub fn envoy_status(&self) -> Option<Arc<EnvoyStatus>> {
         self.reports_tx
             .borrow()
             .values()
@@ -195,7 +195,7 @@ impl Reports {
 
     /// Returns the routes that all data planes serve. Without a data plane, all routes count as
     /// served.
-    pub fn served(&self) -> ServedRoutes {
+    pub fn served_routes(&self) -> ServedRoutes {
         let mut all = ServedRoutes {
             routes: u64::MAX,
             ..ServedRoutes::default()
@@ -211,7 +211,10 @@ impl Reports {
 
     /// Returns the calls of all data planes since the last reading, and the reason if one of them
     /// cannot be read.
-    pub async fn take_calls(&self, reading: ReadingContext<'_>) -> (CallSample, Option<String>) {
+    pub async fn take_calls(
+        &self,
+        reading: CounterReadContext<'_>,
+    ) -> (CallSample, Option<String>) {
         let (counters, mut calls, mut trouble) = (self.counters(), CallSample::default(), None);
         let readings = counters.iter().map(|counters| counters.take_calls(reading));
         for outcome in join_all(readings).await {
@@ -230,7 +233,7 @@ impl Reports {
             counters.add_traffic(routes, &mut traffic).await;
         }
         for report in self.all().into_values() {
-            report.detail.add_to(&mut traffic);
+            report.detail.add_to_traffic(&mut traffic);
         }
         traffic
     }

@@ -40,12 +40,12 @@ impl Plane for Recorder {
         None
     }
 
-    async fn check(&mut self) -> NextCheck {
+    async fn check_and_repair(&mut self) -> NextCheck {
         self.record("check");
         None
     }
 
-    async fn end(self, leaving: bool) {
+    async fn shut_down(self, leaving: bool) {
         self.record(if leaving { "leave" } else { "stay" });
     }
 
@@ -59,16 +59,16 @@ impl Plane for Recorder {
         }
     }
 
-    fn schedule(&self) -> Schedule {
-        Schedule {
+    fn schedule(&self) -> CheckSchedule {
+        CheckSchedule {
             follows_departure: false,
-            ..Schedule::default()
+            ..CheckSchedule::default()
         }
     }
 }
 
 struct Rig {
-    planes: Planes,
+    planes: PlaneRunner,
     views_tx: watch::Sender<Arc<View>>,
     calls_rx: mpsc::UnboundedReceiver<String>,
     fails: Arc<AtomicBool>,
@@ -78,9 +78,9 @@ impl Rig {
     fn start() -> Self {
         let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("here", "lab")));
         let (calls_tx, calls_rx) = mpsc::unbounded_channel();
-        let planes = Planes {
+        let planes = PlaneRunner {
             ports_released: CancellationToken::new(),
-            ..Planes::new(views_rx, CancellationToken::new())
+            ..PlaneRunner::new(views_rx, CancellationToken::new())
         };
         let fails = Arc::<AtomicBool>::default();
         tokio::spawn(planes.drive(Recorder {
@@ -162,10 +162,10 @@ async fn departure_is_not_applied_and_the_plane_ends_with_the_shutdown() {
 #[test]
 fn host_serves_the_oldest_routes_of_the_planes_that_it_depends_on() {
     let reports = Reports::default();
-    assert_eq!(reports.served().routes, u64::MAX);
+    assert_eq!(reports.served_routes().routes, u64::MAX);
     reports.publish("haproxy", report(Some(7)));
     for (relay, routes) in [(None, 7), (Some(0), 0), (Some(6), 6), (Some(8), 7)] {
         reports.publish("proxy", report(relay));
-        assert_eq!(reports.served().routes, routes);
+        assert_eq!(reports.served_routes().routes, routes);
     }
 }

@@ -32,12 +32,12 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 
 use self::pasta_markers::PastaMarkers;
-use crate::bpf::{KernelError, ip_bytes, raise_locked_memory};
+use crate::bpf::{KernelError, ip_bytes, raise_memlock_limit};
 
 /// Built from `program.c` by `build-bpf`.
-const OBJECT: &[u8] = aya::include_bytes_aligned!("program.o");
+const BPF_OBJECT_BYTES: &[u8] = aya::include_bytes_aligned!("program.o");
 /// Number of ports in each element of the BPF map `refused`, which is a bitmap.
-const WORD_BITS: u16 = 64;
+const PORTS_PER_BITMAP_WORD: u16 = 64;
 
 /// Returns whether this process may steer the connections for `bind`.
 ///
@@ -85,13 +85,13 @@ impl Steering {
     }
 
     fn load(bind: IpAddr) -> Result<Self, KernelError> {
-        raise_locked_memory();
+        raise_memlock_limit();
         let ip = ip_bytes(bind);
         let mut loader = EbpfLoader::new();
         let mut program = loader
             .btf(None)
             .override_global("bind_ip", &ip, true)
-            .load(OBJECT)?;
+            .load(BPF_OBJECT_BYTES)?;
         let missing = || io::Error::other("the BPF object is incomplete");
         let listeners = program.take_map("listeners").ok_or_else(missing)?;
         let refused = program.take_map("refused").ok_or_else(missing)?;
@@ -128,7 +128,7 @@ impl Steering {
     }
 
     /// Gives no further connections to the socket of `port`.
-    pub(crate) fn release(&mut self, port: u16) {
+    pub(crate) fn stop_steering_port(&mut self, port: u16) {
         // Fails only if the port has no socket.
         let _ = self.listeners.clear_index(&port.into());
         self.markers.remove(port);
@@ -136,23 +136,23 @@ impl Steering {
 
     /// Binds the marker sockets that containers with pasta networking need to reach the steered
     /// ports: see [`pasta_markers`].
-    pub(crate) fn mark(&mut self) {
+    pub(crate) fn bind_pasta_markers(&mut self) {
         self.markers.bind_missing(self.address.ip());
     }
 
     /// Number of file descriptors that the ports take besides their listeners.
-    pub(crate) fn descriptors(&self) -> usize {
+    pub(crate) fn extra_descriptor_count(&self) -> usize {
         self.markers.len()
     }
 
     /// Refuses connections for exactly these ports, unless they have a socket. Otherwise they would
     /// reach any process that listens on the same port number.
-    pub(crate) fn refuse(&mut self, ports: BTreeSet<u16>) -> io::Result<()> {
+    pub(crate) fn set_refused_ports(&mut self, ports: BTreeSet<u16>) -> io::Result<()> {
         let changed = self.refused_ports.symmetric_difference(&ports);
-        let words: BTreeSet<u16> = changed.map(|port| port / WORD_BITS).collect();
+        let words: BTreeSet<u16> = changed.map(|port| port / PORTS_PER_BITMAP_WORD).collect();
         for word in words {
-            let first = word * WORD_BITS;
-            let in_word = ports.range(first..=first + (WORD_BITS - 1));
+            let first = word * PORTS_PER_BITMAP_WORD;
+            let in_word = ports.range(first..=first + (PORTS_PER_BITMAP_WORD - 1));
             let bits: u64 = in_word.map(|port| 1_u64 << (port - first)).sum();
             self.refused
                 .set(word.into(), bits, 0)

@@ -16,7 +16,7 @@ use std::{
 
 use socket2::{Domain, Socket, Type};
 
-const PASTA: [&str; 2] = ["/usr/bin/pasta", "/usr/local/bin/pasta"];
+const PASTA_BINARY_PATHS: [&str; 2] = ["/usr/bin/pasta", "/usr/local/bin/pasta"];
 
 /// Steered ports, each with its marker if it has one.
 #[derive(Debug, Default)]
@@ -43,11 +43,15 @@ impl PastaMarkers {
     /// Binds the missing markers. That fails while a server has the port, which has the same effect
     /// on pasta.
     pub(super) fn bind_missing(&mut self, bind: IpAddr) {
-        if !PASTA.iter().any(|path| Path::new(path).exists()) {
+        if !PASTA_BINARY_PATHS
+            .iter()
+            .any(|path| Path::new(path).exists())
+        {
             return;
         }
         // Each port also has a listener, and a quarter of the descriptors is left for clients.
-        let room = (sys::process::descriptors::limit() / 4 * 3).saturating_sub(self.by_port.len());
+        let room = (sys::process::descriptors::open_files_limit() / 4 * 3)
+            .saturating_sub(self.by_port.len());
         let is_short = self.by_port.len() > room;
         if is_short && !self.is_short {
             tracing::warn!(

@@ -8,20 +8,20 @@ use std::{
 
 use problem::{Error, Problem};
 use sys::files::{
-    draft::{DEFAULT_MODE, Draft},
+    draft::{DEFAULT_FILE_MODE, DraftFile},
     user_file,
 };
 
 use crate::{
     compose_cli::variables::Variables,
-    files::names::{MAIN_NAMES, OVERRIDE_NAMES},
+    files::names::{DEFAULT_COMPOSE_FILE_NAMES, DEFAULT_OVERRIDE_FILE_NAMES},
     plan::Placement,
 };
 
 const DEFAULT_OVERRIDE_NAME: &str = "compose.override.yaml";
 /// Name prefix of an override file that Compose does not read by default.
 const ALTERNATE_OVERRIDE_PREFIX: &str = "compose.sidecar";
-const FILE_BYTES_MAX: u64 = 16 << 20;
+const COMPOSE_FILE_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug)]
 pub struct ComposeFiles {
@@ -68,7 +68,7 @@ impl ComposeFiles {
             _ if !flagged.is_empty() => (flagged.to_vec(), FileSelection::Flags),
             Some(listed) => (listed.clone(), FileSelection::Variable(listed)),
             None => (
-                by_default_names().unwrap_or_default(),
+                find_by_default_names().unwrap_or_default(),
                 FileSelection::DefaultNames,
             ),
         };
@@ -95,7 +95,7 @@ impl ComposeFiles {
     }
 
     /// Returns the override file of a project: the existing one, or else the first free name.
-    pub fn override_of(&self, project: &str) -> Result<OverrideFile, Error> {
+    pub fn find_override_file(&self, project: &str) -> Result<OverrideFile, Error> {
         let names = [
             DEFAULT_OVERRIDE_NAME.to_owned(),
             format!("{ALTERNATE_OVERRIDE_PREFIX}.yaml"),
@@ -104,7 +104,7 @@ impl ComposeFiles {
         let paths = names.map(|name| self.directory.join(name));
         for path in &paths {
             if let Some(placement) =
-                placement_in(path).filter(|placement| placement.project == project)
+                read_placement(path).filter(|placement| placement.project == project)
             {
                 return Ok(OverrideFile {
                     path: path.clone(),
@@ -159,7 +159,7 @@ impl ComposeFiles {
     }
 
     /// The names of the Compose files and env files, which are the same in each release directory.
-    pub fn names(&self) -> Vec<String> {
+    pub fn file_names(&self) -> Vec<String> {
         let env_files = self.env_files.iter().filter(|path| !path.ends_with(".env"));
         let names = self
             .user_files
@@ -172,12 +172,12 @@ impl ComposeFiles {
     }
 
     /// Returns the user's files, followed by `last`.
-    pub fn with(&self, last: &Path) -> Vec<PathBuf> {
+    pub fn user_files_with(&self, last: &Path) -> Vec<PathBuf> {
         [&self.user_files[..], &[last.to_owned()]].concat()
     }
 
     /// Whether `COMPOSE_FILE` names this file.
-    pub fn is_listed(&self, target: &OverrideFile) -> bool {
+    pub fn is_in_compose_file_variable(&self, target: &OverrideFile) -> bool {
         let is_target = |path: &PathBuf| path.file_name() == target.path.file_name();
         matches!(&self.selection, FileSelection::Variable(listed) if listed.iter().any(is_target))
     }
@@ -189,19 +189,19 @@ impl ComposeFiles {
     }
 
     /// Whether Compose needs `-f` to read this file, judging by its name and location.
-    pub fn needs_flag(&self, target: &OverrideFile) -> bool {
+    pub fn needs_file_flag(&self, target: &OverrideFile) -> bool {
         match self.selection {
             FileSelection::DefaultNames => {
                 self.has_default_override() || !Self::is_default_name(&target.path)
             }
             FileSelection::Flags => true,
-            FileSelection::Variable(_) => !self.is_listed(target),
+            FileSelection::Variable(_) => !self.is_in_compose_file_variable(target),
         }
     }
 
     /// Whether `docker compose` without flags reads this file.
     pub fn is_read_by_default(&self, target: &OverrideFile) -> bool {
-        !self.needs_flag(target)
+        !self.needs_file_flag(target)
             || (Self::is_default_name(&target.path) && self.has_only_main_file())
     }
 
@@ -211,7 +211,7 @@ impl ComposeFiles {
         if self.selection != FileSelection::DefaultNames || Self::is_default_name(&target.path) {
             return None;
         }
-        let other = placement_in(&self.directory.join(DEFAULT_OVERRIDE_NAME))?.project;
+        let other = read_placement(&self.directory.join(DEFAULT_OVERRIDE_NAME))?.project;
         let path = target.path.display();
         let what = format!("Compose reads {DEFAULT_OVERRIDE_NAME} by default, and not {path}");
         let problem = Problem::warning("compose", what)
@@ -227,8 +227,14 @@ impl ComposeFiles {
     }
 
     fn has_only_main_file(&self) -> bool {
-        let is_main = |path: &PathBuf| MAIN_NAMES.iter().any(|name| path.ends_with(name));
-        let mut overrides = OVERRIDE_NAMES.iter().map(|name| self.directory.join(name));
+        let is_main = |path: &PathBuf| {
+            DEFAULT_COMPOSE_FILE_NAMES
+                .iter()
+                .any(|name| path.ends_with(name))
+        };
+        let mut overrides = DEFAULT_OVERRIDE_FILE_NAMES
+            .iter()
+            .map(|name| self.directory.join(name));
         matches!(&self.user_files[..], [only] if is_main(only))
             && !matches!(self.selection, FileSelection::Variable(_))
             && overrides.all(|path| !path.exists() || is_sidecar_override(&path))
@@ -243,16 +249,16 @@ pub(crate) fn draft_name(process: &str) -> String {
 impl OverrideFile {
     /// Writes `text` under a temporary name. Its labels may contain variable values, so it gets the
     /// env file's owner and mode, or is private if variables were forwarded from a shell.
-    pub fn draft(&self, text: &str, files: &ComposeFiles) -> Result<Draft, Error> {
+    pub fn write_draft(&self, text: &str, files: &ComposeFiles) -> Result<DraftFile, Error> {
         let name = draft_name(&std::process::id().to_string());
-        let write = || -> io::Result<Draft> {
+        let write = || -> io::Result<DraftFile> {
             let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.user_files[0]))?;
             let mode = if files.has_forwarded_variables {
                 0o600
             } else {
-                model.mode() & DEFAULT_MODE
+                model.mode() & DEFAULT_FILE_MODE
             };
-            let mut draft = Draft::create(self.path.with_file_name(name), mode)?;
+            let mut draft = DraftFile::create(self.path.with_file_name(name), mode)?;
             // Ignore failure: only root can change the owner, and only root needs to.
             let _ = draft.copy_owner(&model);
             draft.write(text.as_bytes())?;
@@ -261,7 +267,7 @@ impl OverrideFile {
         write().map_err(|error| file_error("write", &self.path, &error))
     }
 
-    pub fn replace_with(&self, draft: Draft) -> Result<(), Error> {
+    pub fn replace_with(&self, draft: DraftFile) -> Result<(), Error> {
         let outcome = draft.persist(&self.path);
         outcome.map_err(|error| file_error("write", &self.path, &error))
     }
@@ -275,19 +281,20 @@ fn file_error(verb: &str, path: &Path, error: &io::Error) -> Error {
     Error::msg(format!("cannot {verb} {}: {error}", path.display()))
 }
 
-fn placement_in(path: &Path) -> Option<Placement> {
-    Placement::from_override_file(&user_file::read(path, FILE_BYTES_MAX).ok()?)
+fn read_placement(path: &Path) -> Option<Placement> {
+    Placement::from_override_file(&user_file::read(path, COMPOSE_FILE_BYTES_MAX).ok()?)
 }
 
 /// Whether a file is sidecar's override file, or will be: `COMPOSE_FILE` may name it before it
 /// exists.
 fn is_sidecar_override(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    placement_in(path).is_some() || (name.starts_with(ALTERNATE_OVERRIDE_PREFIX) && !path.exists())
+    read_placement(path).is_some()
+        || (name.starts_with(ALTERNATE_OVERRIDE_PREFIX) && !path.exists())
 }
 
 /// Searches the working directory and then its parents for Compose files with default names.
-fn by_default_names() -> Option<Vec<PathBuf>> {
+fn find_by_default_names() -> Option<Vec<PathBuf>> {
     let current = env::current_dir().ok()?;
     let mut directories = [Path::new("")]
         .into_iter()
@@ -297,13 +304,18 @@ fn by_default_names() -> Option<Vec<PathBuf>> {
             let mut paths = names.into_iter().map(|name| directory.join(name));
             paths.find(|path| path.exists() && !is_sidecar_override(path))
         };
-        let main = first(MAIN_NAMES)?;
-        Some([main].into_iter().chain(first(OVERRIDE_NAMES)).collect())
+        let main = first(DEFAULT_COMPOSE_FILE_NAMES)?;
+        Some(
+            [main]
+                .into_iter()
+                .chain(first(DEFAULT_OVERRIDE_FILE_NAMES))
+                .collect(),
+        )
     })
 }
 
 fn compose_file_variable(variables: &Variables) -> Option<Vec<PathBuf>> {
-    let [listed, separator] = Variables::FILE_SELECTORS.map(|name| variables.get(name));
+    let [listed, separator] = Variables::FILE_SELECTOR_VARIABLES.map(|name| variables.get(name));
     let listed = listed?;
     let paths = listed.split(separator.as_deref().unwrap_or(":"));
     Some(paths.map(PathBuf::from).collect())

@@ -5,7 +5,7 @@ use std::{env, fs, path::PathBuf};
 
 use super::output_cache::file_fingerprint;
 
-const PROGRAM: &str = "docker-compose";
+const COMPOSE_BINARY_NAME: &str = "docker-compose";
 /// Where `docker` looks for plugins, after the user's own directory.
 const PLUGIN_DIRECTORIES: [&str; 4] = [
     "/usr/local/lib/docker/cli-plugins",
@@ -34,7 +34,7 @@ pub(super) fn binary_fingerprints() -> Option<Vec<String>> {
         .chain(PLUGIN_DIRECTORIES.map(PathBuf::from))
         .chain(path);
     let stamps = Vec::from_iter(
-        directories.filter_map(|directory| file_fingerprint(&directory.join(PROGRAM))),
+        directories.filter_map(|directory| file_fingerprint(&directory.join(COMPOSE_BINARY_NAME))),
     );
     (!stamps.is_empty()).then_some(stamps)
 }

@@ -15,7 +15,7 @@ use std::{
     rc::Rc,
 };
 
-use discovery::docker::project::STAND_IN;
+use discovery::docker::project::STAND_IN_LABEL;
 use problem::{Error, Problem};
 use serde::Serialize;
 use serde_json::Value;
@@ -28,14 +28,14 @@ pub use self::{
 };
 use self::{
     output_cache::{CacheKey, CacheTopic, CachedOutput, file_fingerprint},
-    process::{CommandLine, run, within_timeout},
+    process::{CommandLine, run, run_with_timeout},
 };
 use crate::{errors::command_error, files::Environment, project::Project};
 
 /// First version of Compose that knows `!override`.
-const COMPOSE_MIN: [u32; 3] = [2, 24, 4];
+const COMPOSE_VERSION_MIN: [u32; 3] = [2, 24, 4];
 /// First version that leaves `depends_on` out of the hash of a service.
-const HASH_WITHOUT_DEPENDENCIES: [u32; 3] = [2, 29, 3];
+const FIRST_VERSION_WITHOUT_DEPENDENCY_HASH: [u32; 3] = [2, 29, 3];
 
 /// Runs the Compose CLI with the flags that the user passed to sidecar.
 #[derive(Debug)]
@@ -74,9 +74,9 @@ impl Compose {
             hashes_dependencies: false,
         };
         for program in [&["docker", "compose"][..], &["docker-compose"]] {
-            let line = CommandLine::new(program).with(["version", "--short"]);
+            let line = CommandLine::new(program).with_args(["version", "--short"]);
             let question = compose.binary_cache_key(CacheTopic::Version, &line.args);
-            let Ok(version) = compose.output(Some(question), &line, &[]).await else {
+            let Ok(version) = compose.cached_stdout(Some(question), &line, &[]).await else {
                 continue;
             };
             let numbers = version
@@ -85,18 +85,20 @@ impl Compose {
             // Some distributions report `dev`.
             let is_before =
                 |other: [u32; 3]| numbers.clone().next().is_some() && numbers.clone().lt(other);
-            if is_before(COMPOSE_MIN) {
+            if is_before(COMPOSE_VERSION_MIN) {
                 cause = format!("`{}` has version {}", program.join(" "), version.trim());
                 continue;
             }
-            compose.hashes_dependencies = is_before(HASH_WITHOUT_DEPENDENCIES);
+            compose.hashes_dependencies = is_before(FIRST_VERSION_WITHOUT_DEPENDENCY_HASH);
             compose.line = CommandLine::new(program)
-                .with(project.into_iter().flat_map(|name| ["-p", name]))
-                .with(flags("--env-file", env_files));
+                .with_args(project.into_iter().flat_map(|name| ["-p", name]))
+                .with_args(repeated_flag("--env-file", env_files));
             compose.line.environment.clone_from(environment);
             return Ok(compose);
         }
-        let version = COMPOSE_MIN.map(|number| number.to_string()).join(".");
+        let version = COMPOSE_VERSION_MIN
+            .map(|number| number.to_string())
+            .join(".");
         let what = format!("this command needs Compose {version} or later");
         let problem = Problem::failed("compose", what);
         Err(Error::from(
@@ -107,9 +109,9 @@ impl Compose {
     }
 
     /// Reads the project, with the services of all profiles.
-    pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Error> {
+    pub async fn read_project(&self, files: &[PathBuf]) -> Result<Project, Error> {
         let project = self
-            .config(files, self.project_cache_key("read", files, ""))
+            .load_config(files, self.project_cache_key("read", files, ""))
             .await;
         let mut project =
             project.map_err(|cause| command_error("Compose cannot read the project", &cause))?;
@@ -121,14 +123,14 @@ impl Compose {
 
     /// Returns the variables that Compose would use for a project in `directory`. Only the values
     /// of the `wanted` variables are guaranteed to be correct.
-    pub async fn variables(&self, directory: &Path, wanted: &[&str]) -> Variables {
+    pub async fn query_variables(&self, directory: &Path, wanted: &[&str]) -> Variables {
         let mut variables = Variables {
             env_files: self.env_files.clone(),
             forwarded: self.line.environment.clone(),
             of_compose: None,
         };
-        let files = variables.files(directory);
-        if !variables.may_have_any(wanted, &files) {
+        let files = variables.env_file_paths(directory);
+        if !variables.may_need_compose_lookup(wanted, &files) {
             return variables;
         }
 
@@ -139,11 +141,13 @@ impl Compose {
             "--project-directory={}",
             Path::new(".").join(directory).display()
         );
-        let line = self
-            .with(&["-".into()])
-            .with([&directory, "config", "--environment"]);
+        let line = self.command_with_files(&["-".into()]).with_args([
+            &directory,
+            "config",
+            "--environment",
+        ]);
         let question = self.files_cache_key(&line.args, &files);
-        variables.of_compose = self.output(Some(question), &line, empty).await.ok();
+        variables.of_compose = self.cached_stdout(Some(question), &line, empty).await.ok();
         variables
     }
 
@@ -163,17 +167,21 @@ impl Compose {
         {
             return project.services.keys().cloned().collect();
         }
-        let line = self.with(&files.user_files).with(["config", "--services"]);
+        let line = self
+            .command_with_files(&files.user_files)
+            .with_args(["config", "--services"]);
         let question = self.project_cache_key("active", &files.user_files, "");
-        if let Ok(listed) = self.output(question, &line, &[]).await {
+        if let Ok(listed) = self.cached_stdout(question, &line, &[]).await {
             active.extend(listed.lines().map(str::to_owned));
         } else {
             // Compose rejected the project: a service depends on one in an inactive profile, which
             // is valid only with the override file. Read the active profiles from the variable
             // instead.
-            const NAME: &str = "COMPOSE_PROFILES";
-            let variables = self.variables(&files.directory, &[NAME]).await;
-            let listed = variables.get(NAME).unwrap_or_default();
+            const PROFILES_VARIABLE: &str = "COMPOSE_PROFILES";
+            let variables = self
+                .query_variables(&files.directory, &[PROFILES_VARIABLE])
+                .await;
+            let listed = variables.get(PROFILES_VARIABLE).unwrap_or_default();
             profiles.extend(listed.split(',').map(|profile| profile.trim().to_owned()));
         }
         for (name, service) in &project.services {
@@ -187,7 +195,7 @@ impl Compose {
 
     /// Reads the project with the override file `draft`, whose content is `text`. Also detects a
     /// Compose of unknown version that ignores `!override`.
-    pub async fn validate(
+    pub async fn validate_override(
         &self,
         files: &ComposeFiles,
         draft: &Path,
@@ -200,12 +208,14 @@ impl Compose {
             )
         };
         let question = self.project_cache_key("validate", &files.user_files, text);
-        let validated = self.config(&files.with(draft), question).await;
+        let validated = self
+            .load_config(&files.user_files_with(draft), question)
+            .await;
         let validated = validated.map_err(|cause| fail(&cause))?;
         let mut stand_ins = validated
             .services
             .values()
-            .filter(|service| service.label(STAND_IN).is_some());
+            .filter(|service| service.label(STAND_IN_LABEL).is_some());
         match stand_ins.all(|stand_in| {
             stand_in.volumes.len() == 1 && stand_in.environment == stand_in.nginx_proxy_variables()
         }) {
@@ -218,8 +228,11 @@ impl Compose {
 
     /// Returns each service's config hash. Compose is fed its own `config` output, since version
     /// 2.40 would otherwise leave out `env_file`.
-    pub async fn hashes(&self, validated: &Project) -> Result<BTreeMap<String, String>, Error> {
-        let line = self.with(&["-".into()]).with([
+    pub async fn config_hashes(
+        &self,
+        validated: &Project,
+    ) -> Result<BTreeMap<String, String>, Error> {
+        let line = self.command_with_files(&["-".into()]).with_args([
             "--profile=*",
             "config",
             "--no-consistency",
@@ -230,7 +243,7 @@ impl Compose {
             &(&validated.name, hashed_settings(validated)),
         );
         let listed = self
-            .output(Some(question), &line, validated.document.as_bytes())
+            .cached_stdout(Some(question), &line, validated.document.as_bytes())
             .await;
         let listed = listed.map_err(|cause| {
             command_error(
@@ -244,29 +257,31 @@ impl Compose {
             .collect())
     }
 
-    async fn config(
+    async fn load_config(
         &self,
         files: &[PathBuf],
         question: Option<CacheKey>,
     ) -> Result<Project, String> {
         let answer = self.run_cached(question, self.run_config(files)).await?;
         let mut project = Project::parse(&answer.output)?;
-        project.unset_variables = variables::unset_in(&answer.messages);
+        project.unset_variables = variables::parse_unset_variables(&answer.messages);
         Ok(project)
     }
 
     async fn run_config(&self, files: &[PathBuf]) -> Result<CachedOutput, String> {
-        let line = self
-            .with(files)
-            .with(["--profile=*", "config", "--format=json"]);
-        let output = match within_timeout(line.command(), &[]).await {
+        let line =
+            self.command_with_files(files)
+                .with_args(["--profile=*", "config", "--format=json"]);
+        let output = match run_with_timeout(line.to_command(), &[]).await {
             Ok(output) => output,
             Err(cause) => {
                 // Profiles may exclude each other. Then the project has to be valid only with the
                 // active ones.
-                let active = self.with(files).with(["config", "--quiet"]);
+                let active = self
+                    .command_with_files(files)
+                    .with_args(["config", "--quiet"]);
                 run(&active, &[]).await.map_err(|_| cause)?;
-                within_timeout(line.with(["--no-consistency"]).command(), &[]).await?
+                run_with_timeout(line.with_args(["--no-consistency"]).to_command(), &[]).await?
             }
         };
         Ok(CachedOutput {
@@ -275,7 +290,7 @@ impl Compose {
         })
     }
 
-    async fn output(
+    async fn cached_stdout(
         &self,
         question: Option<CacheKey>,
         line: &CommandLine,
@@ -344,7 +359,7 @@ impl Compose {
             .profiles
             .iter()
             .map(|profile| format!("--profile={profile}"));
-        shell_words::join(&self.with(files).with(profiles).args)
+        shell_words::join(&self.command_with_files(files).with_args(profiles).args)
     }
 
     /// Like [`Compose::command_line`], but for a `sidecar` subcommand, which takes the same flags.
@@ -355,8 +370,8 @@ impl Compose {
     }
 
     /// Returns the Compose command line with a `-f` flag for each file.
-    pub fn with(&self, files: &[PathBuf]) -> CommandLine {
-        self.line.clone().with(flags("-f", files))
+    pub fn command_with_files(&self, files: &[PathBuf]) -> CommandLine {
+        self.line.clone().with_args(repeated_flag("-f", files))
     }
 }
 
@@ -373,7 +388,7 @@ fn hashed_settings(project: &Project) -> Value {
     services
 }
 
-fn flags(flag: &str, paths: &[PathBuf]) -> impl Iterator<Item = String> {
+fn repeated_flag(flag: &str, paths: &[PathBuf]) -> impl Iterator<Item = String> {
     paths
         .iter()
         .flat_map(move |path| [flag.to_owned(), path.display().to_string()])

@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use crate::files::Environment;
 
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A command with its arguments and environment. Variables are never passed as arguments, which
 /// every user could read.
@@ -23,17 +23,17 @@ pub struct CommandLine {
 
 impl CommandLine {
     pub(crate) fn new(args: &[&str]) -> Self {
-        Self::default().with(args)
+        Self::default().with_args(args)
     }
 
     /// Adds arguments.
-    pub(crate) fn with(mut self, args: impl IntoIterator<Item: ToString>) -> Self {
+    pub(crate) fn with_args(mut self, args: impl IntoIterator<Item: ToString>) -> Self {
         self.args
             .extend(args.into_iter().map(|arg| arg.to_string()));
         self
     }
 
-    pub(crate) fn command(&self) -> Command {
+    pub(crate) fn to_command(&self) -> Command {
         let mut command = piped_command(&self.args);
         command.envs(self.environment.values());
         command
@@ -42,13 +42,13 @@ impl CommandLine {
 
 /// Runs a command with `input` on stdin. Returns its stdout, or the reason for its failure.
 pub(crate) async fn run(line: &CommandLine, input: &[u8]) -> Result<String, String> {
-    let output = within_timeout(line.command(), input).await?;
+    let output = run_with_timeout(line.to_command(), input).await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Runs a command, and returns its stdout followed by its stderr.
 pub(crate) async fn run_with_stderr(line: &CommandLine, input: &[u8]) -> Result<String, String> {
-    let output = within_timeout(line.command(), input).await?;
+    let output = run_with_timeout(line.to_command(), input).await?;
     let both = [output.stdout, output.stderr].concat();
     Ok(String::from_utf8_lossy(&both).into_owned())
 }
@@ -56,26 +56,29 @@ pub(crate) async fn run_with_stderr(line: &CommandLine, input: &[u8]) -> Result<
 /// Runs a command that changes containers. It has no timeout, since the user configures the
 /// containers' own timeouts.
 pub(crate) async fn run_without_timeout(line: &CommandLine) -> Result<(), String> {
-    let mut command = line.command();
+    let mut command = line.to_command();
     // Ctrl-C in a terminal does not reach another process group.
     command.process_group(0);
     let outcome = command.stdin(Stdio::null()).output().await;
     check_exit_status(&command, outcome).map(drop)
 }
 
-pub(super) async fn within_timeout(mut command: Command, input: &[u8]) -> Result<Output, String> {
-    match output_with_timeout(&mut command, input, TIMEOUT).await {
+pub(super) async fn run_with_timeout(mut command: Command, input: &[u8]) -> Result<Output, String> {
+    match output_with_timeout(&mut command, input, COMMAND_TIMEOUT).await {
         Ok(outcome) => check_exit_status(&command, outcome),
-        Err(_) => Err(format!("{} timed out after {TIMEOUT:?}", program(&command))),
+        Err(_) => Err(format!(
+            "{} timed out after {COMMAND_TIMEOUT:?}",
+            program_name(&command)
+        )),
     }
 }
 
 fn check_exit_status(command: &Command, outcome: io::Result<Output>) -> Result<Output, String> {
-    let program = program(command);
+    let program = program_name(command);
     let output = outcome.map_err(|error| format!("cannot run {program}: {error}"))?;
     failure_message(&program, &output).map_or(Ok(output), Err)
 }
 
-fn program(command: &Command) -> String {
+fn program_name(command: &Command) -> String {
     command.as_std().get_program().display().to_string()
 }

@@ -10,11 +10,11 @@ use sys::files::user_file;
 
 use crate::files::{Environment, names::env_file_value};
 
-const FILE_BYTES_MAX: u64 = 16 << 20;
+const ENV_FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// The text after the variable name in Compose's warning about an unset variable. That warning is
 /// never shown to the user, because the "name" may be the part of a password after a `$`.
-pub(crate) const UNSET_WARNING: &str = " variable is not set";
+pub(crate) const UNSET_WARNING_SUFFIX: &str = " variable is not set";
 
 /// Looks up Compose variables, which may come from the environment or from files, and may refer to
 /// each other.
@@ -29,10 +29,11 @@ pub struct Variables {
 
 impl Variables {
     /// The variables that select the files of a project.
-    pub(crate) const FILE_SELECTORS: [&str; 2] = ["COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR"];
+    pub(crate) const FILE_SELECTOR_VARIABLES: [&str; 2] =
+        ["COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR"];
 
     /// The files in which Compose looks for the variables of a project in this directory.
-    pub(super) fn files(&self, directory: &Path) -> Vec<PathBuf> {
+    pub(super) fn env_file_paths(&self, directory: &Path) -> Vec<PathBuf> {
         if self.env_files.is_empty() {
             vec![".env".into(), directory.join(".env")]
         } else {
@@ -41,14 +42,14 @@ impl Variables {
     }
 
     /// Whether one of these variables may have a value that only Compose can work out.
-    pub(super) fn may_have_any(&self, names: &[&str], files: &[PathBuf]) -> bool {
+    pub(super) fn may_need_compose_lookup(&self, names: &[&str], files: &[PathBuf]) -> bool {
         let names = Vec::from_iter(
             names
                 .iter()
                 .filter(|name| self.forwarded.get(name).is_none()),
         );
         let is_set = |name: &str| env::var_os(name).is_some() || self.forwarded.get(name).is_some();
-        let may_name_one = |file: &PathBuf| match user_file::read(file, FILE_BYTES_MAX) {
+        let may_name_one = |file: &PathBuf| match user_file::read(file, ENV_FILE_BYTES_MAX) {
             Ok(text) => names.iter().any(|name| text.contains(**name)),
             Err(_) => file.exists(),
         };
@@ -64,8 +65,10 @@ impl Variables {
             return Some(value.clone()).filter(|value| !value.is_empty());
         }
         let value = match &self.of_compose {
-            Some(listed) => listed_value(listed, name),
-            None => env::var(name).ok().or_else(|| self.in_files(name)),
+            Some(listed) => find_in_environment_output(listed, name),
+            None => env::var(name)
+                .ok()
+                .or_else(|| self.value_from_env_files(name)),
         };
         value.filter(|value| !value.is_empty())
     }
@@ -73,28 +76,28 @@ impl Variables {
     /// Whether the user sets `COMPOSE_PROJECT_NAME`. Compose's own listing always includes that
     /// variable.
     pub(crate) fn sets_project_name(&self) -> bool {
-        const NAME: &str = "COMPOSE_PROJECT_NAME";
-        env::var(NAME)
+        const PROJECT_NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+        env::var(PROJECT_NAME_VARIABLE)
             .ok()
-            .or_else(|| self.in_files(NAME))
+            .or_else(|| self.value_from_env_files(PROJECT_NAME_VARIABLE))
             .is_some_and(|name| !name.is_empty())
     }
 
-    fn in_files(&self, name: &str) -> Option<String> {
+    fn value_from_env_files(&self, name: &str) -> Option<String> {
         let default = [PathBuf::from(".env")];
         let paths = match self.env_files.is_empty() {
             true => &default[..],
             false => &self.env_files[..],
         };
         let in_file =
-            |path: &PathBuf| env_file_value(&user_file::read(path, FILE_BYTES_MAX).ok()?, name);
+            |path: &PathBuf| env_file_value(&user_file::read(path, ENV_FILE_BYTES_MAX).ok()?, name);
         paths.iter().rev().find_map(in_file)
     }
 }
 
 /// Finds a variable in the output of `config --environment`. A multi-line value, such as a
 /// certificate, continues until a line looks like the next variable.
-fn listed_value(listed: &str, name: &str) -> Option<String> {
+fn find_in_environment_output(listed: &str, name: &str) -> Option<String> {
     let mut lines = listed.lines();
     let first = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
     let all: Vec<_> = [first]
@@ -105,9 +108,9 @@ fn listed_value(listed: &str, name: &str) -> Option<String> {
 }
 
 /// Finds the names in Compose's warnings `The "NAME" variable is not set`.
-pub(super) fn unset_in(messages: &str) -> BTreeSet<String> {
+pub(super) fn parse_unset_variables(messages: &str) -> BTreeSet<String> {
     let names = messages.lines().filter_map(|line| {
-        let (start, _) = line.split_once(UNSET_WARNING)?;
+        let (start, _) = line.split_once(UNSET_WARNING_SUFFIX)?;
         Some(
             start
                 .rsplit(' ')

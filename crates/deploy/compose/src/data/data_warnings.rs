@@ -2,14 +2,15 @@
 //! For example, after `docker compose down`, Docker no longer knows when a service last ran.
 
 use problem::Problem;
-use routes::DATA_COMPONENT;
+use routes::DATA_PROBLEM_COMPONENT;
 use sys::text::format_list;
 
 use super::{
     hazards::relinked_mount,
     homes::has_handed_over,
     local::{
-        current_records, empty_mount, has_files, has_foreign_files, lost_mount, may_have_data,
+        current_mount_records, empty_mount, empty_mount_without_other_data, has_files,
+        has_foreign_files, may_have_data,
     },
     remote::remote_data,
 };
@@ -22,21 +23,21 @@ use crate::{
 /// Returns at most one warning for each service.
 pub fn find_warnings(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let names = plan
-        .names()
+        .service_names()
         .filter(|name| may_have_data(plan, name) && !plan.cluster.is_guest);
     let doubts = names.filter_map(|name| {
         let doubt = if !plan.local.contains(name.as_str()) {
-            unexplained_files(plan, name)
+            unexplained_files_warning(plan, name)
         } else if plan.previous.services.contains(name) {
-            deleted_anonymous_volume(plan, name)
-                .or_else(|| second_replica(plan, name))
-                .or_else(|| logs_left_behind(plan, name))
-                .or_else(|| changed_mount(plan, name))
+            deleted_volume_warning(plan, name)
+                .or_else(|| second_replica_warning(plan, name))
+                .or_else(|| abandoned_logs_warning(plan, name))
+                .or_else(|| changed_mount_warning(plan, name))
         } else {
-            possibly_missing_data(plan, name)
-                .or_else(|| unverified_copy(plan, name))
-                .or_else(|| logs_left_behind(plan, name))
-                .or_else(|| changed_mount(plan, name))
+            missing_data_warning(plan, name)
+                .or_else(|| unverified_copy_warning(plan, name))
+                .or_else(|| abandoned_logs_warning(plan, name))
+                .or_else(|| changed_mount_warning(plan, name))
         };
         Some(FailedCheck::data_at_risk(name, doubt?))
     });
@@ -45,14 +46,14 @@ pub fn find_warnings(plan: &Plan<'_>) -> Vec<FailedCheck> {
 
 /// Warns if an anonymous volume of the service is gone. `docker volume prune` deletes such volumes
 /// once their container is removed.
-fn deleted_anonymous_volume(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn deleted_volume_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let mut records = plan.removed_container(name)?.records.iter();
     let record = records.find(|record| {
         record.source.is_anonymous()
             && plan.project.scan.contents_of(Some(&record.source)).files == FileState::Missing
     })?;
     let problem = Problem::warning(
-        DATA_COMPONENT,
+        DATA_PROBLEM_COMPONENT,
         format!("{name} starts without data in {}", record.path),
     );
     Some(
@@ -62,7 +63,7 @@ fn deleted_anonymous_volume(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     )
 }
 
-fn logs_left_behind(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn abandoned_logs_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let scan = &plan.project.scan;
     let directory_of = |record: &MountRecord| {
         if scan.log_directories.contains(&record.source) {
@@ -71,26 +72,28 @@ fn logs_left_behind(plan: &Plan<'_>, name: &str) -> Option<Problem> {
                 .is_filled()
                 .then(|| record.source.to_string());
         }
-        let source = &relinked_mount(plan, plan.container(name)?, record)?.source;
+        let source = &relinked_mount(plan, plan.newest_container(name)?, record)?.source;
         is_named_for_logs(source.as_ref()).then(|| format!("the previous target of {source}"))
     };
-    let directory = current_records(plan, name).iter().find_map(directory_of)?;
+    let directory = current_mount_records(plan, name)
+        .iter()
+        .find_map(directory_of)?;
     let what = format!("{name} leaves its logs behind in {directory}");
-    let problem = Problem::warning(DATA_COMPONENT, what);
+    let problem = Problem::warning(DATA_PROBLEM_COMPONENT, what);
     Some(problem.fix("to keep all logs together, mount the same directory in every deploy"))
 }
 
 /// Warns when a service with data scales beyond one replica. Replicas may share uploads but not
 /// database files, and sidecar cannot tell the two apart.
-fn second_replica(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn second_replica_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let service = &plan.project.services[name];
     let is_single = plan.containers_of(name).count() == 1;
     let mount = service
         .data_mounts()
-        .find(|mount| plan.project.contents(mount).files == FileState::Data)?;
+        .find(|mount| plan.project.mount_contents(mount).files == FileState::Data)?;
     (is_single && service.replicas() > 1).then(|| {
         Problem::warning(
-            DATA_COMPONENT,
+            DATA_PROBLEM_COMPONENT,
             format!(
                 "all replicas of {name} may write to {}",
                 mount.display_name_with_path()
@@ -100,8 +103,9 @@ fn second_replica(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     })
 }
 
-fn possibly_missing_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
-    let mount = lost_mount(plan, name).filter(|_| remote_data(plan, name).is_none())?;
+fn missing_data_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    let mount =
+        empty_mount_without_other_data(plan, name).filter(|_| remote_data(plan, name).is_none())?;
     let scan = &plan.project.scan;
     let foreign = scan.foreign_mounts.iter().find(|(container, record)| {
         record.service == name
@@ -131,7 +135,7 @@ fn possibly_missing_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         ),
     };
     let what = format!("{name} starts without data in {}", mount.display_name());
-    let problem = Problem::warning(DATA_COMPONENT, what);
+    let problem = Problem::warning(DATA_PROBLEM_COMPONENT, what);
     Some(problem.because(cause).fix(format!(
         "ignore this for a new service or a staging copy; if {name} should have its earlier data, \
          stop it and copy the data to {}",
@@ -139,7 +143,7 @@ fn possibly_missing_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     )))
 }
 
-fn unverified_copy(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn unverified_copy_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let from =
         remote_data(plan, name).filter(|from| !from.service.is_running && has_files(plan, name))?;
     let host = format_list(&from.hosts);
@@ -153,7 +157,7 @@ fn unverified_copy(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         "the data that was copied for {name} to {} may be incomplete",
         plan.cluster.hostname
     );
-    let problem = Problem::warning(DATA_COMPONENT, what);
+    let problem = Problem::warning(DATA_PROBLEM_COMPONENT, what);
     Some(
         problem
             .because(cause)
@@ -161,19 +165,19 @@ fn unverified_copy(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     )
 }
 
-fn unexplained_files(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn unexplained_files_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     if !plan.is_first_run() || !plan.is_active(name) || has_handed_over(plan, name, None) {
         return None;
     }
     let mut mounts = plan.project.services[name].data_mounts();
     let mount = mounts.find(|mount| {
-        plan.project.contents(mount).files == FileState::Unwritten
+        plan.project.mount_contents(mount).files == FileState::Unwritten
             && !mount.is_source
             && !has_foreign_files(plan, name, mount)
     })?;
     let own = &plan.cluster.hostname;
     let problem = Problem::warning(
-        DATA_COMPONENT,
+        DATA_PROBLEM_COMPONENT,
         format!(
             "{name} will not run on {own}, but {} has files on that host",
             mount.display_name()
@@ -181,41 +185,41 @@ fn unexplained_files(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     );
     Some(problem.fix(format!(
         "if these files are data rather than configuration, {}",
-        plan.advice().how_to_add(name, own)
+        plan.fix_wording().how_to_add(name, own)
     )))
 }
 
 /// Warns when a volume moves to another path, or an empty anonymous volume is replaced. Only the
 /// user knows whether the application uses the new path, or writes to the volume on exit.
-fn changed_mount(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+fn changed_mount_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let is_running = plan
         .service_container(name)
         .is_some_and(|own| own.is_running);
-    let records = current_records(plan, name);
+    let records = current_mount_records(plan, name);
     let is_new = |mount: &&ServiceMount| !records.iter().any(|record| mount.is_at(&record.path));
     records.iter().find_map(|record| {
         let MountRecord { source, path, .. } = record;
         if let Some(mount) = service.mount_of(source).filter(is_new)
-            && !service.stores_at(path)
+            && !service.has_data_mount_at(path)
         {
             let what = format!(
                 "{name} now mounts {source} at {} instead of {path}",
                 mount.target
             );
-            return Some(Problem::warning(DATA_COMPONENT, what).fix(format!(
+            return Some(Problem::warning(DATA_PROBLEM_COMPONENT, what).fix(format!(
                 "make sure that {name} looks for its data at the new path"
             )));
         }
         let is_left_empty = project.scan.contents_of(Some(source)).files == FileState::None
-            && project.next_source(name, record).as_ref() != Some(source);
+            && project.next_mount_source(name, record).as_ref() != Some(source);
         let what = format!(
             "{name} gets a different volume at {path}, and whatever the old container saves on \
              exit stays in {source}"
         );
         (is_running && is_left_empty && source.is_anonymous() && !service.saves_on_exit(name)).then(
             || {
-                Problem::warning(DATA_COMPONENT, what).fix(format!(
+                Problem::warning(DATA_PROBLEM_COMPONENT, what).fix(format!(
                     "if {name} needs those files, stop it and copy them into the new volume"
                 ))
             },

@@ -10,7 +10,7 @@ use sys::text::format_list;
 use super::{
     hazards::{CopyDefect, Hazard},
     homes::{has_handed_over, has_outdated_copy, has_working_copy, was_home},
-    local::{current_records, is_detached, was_used},
+    local::{current_mount_records, is_detached_volume, was_source_used},
     remote::RemoteData,
 };
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
     rules::{CheckCode, FailedCheck, FixWording},
 };
 
-const PART: &str = "compose";
+const PROBLEM_COMPONENT: &str = "compose";
 
 pub(crate) fn hazard_to_check(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> FailedCheck {
     let mut check = match hazard {
@@ -53,7 +53,7 @@ pub(crate) fn hazard_to_check(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -
 /// Suggests marking the service's data as disposable, for checks that caches often fail. That
 /// disables all data checks, so other errors do not suggest it.
 fn cache_hint(plan: &Plan<'_>, name: &str) -> String {
-    let setting = plan.advice().how_to_mark_disposable(name);
+    let setting = plan.fix_wording().how_to_mark_disposable(name);
     format!("; if {name} only keeps a cache, {setting}")
 }
 
@@ -65,11 +65,11 @@ fn how_to_move(
     from: &RemoteData,
     mount: Option<&ServiceMount>,
 ) -> String {
-    let force = plan.advice().force_flag();
+    let force = plan.fix_wording().force_flag();
     let (from, to) = (format_list(&from.hosts), &plan.cluster.hostname);
-    let steps = plan.advice().move_data(name, &from, to);
+    let steps = plan.fix_wording().how_to_move_data(name, &from, to);
     match mount.filter(|mount| !mount.is_anonymous()) {
-        Some(mount) if plan.project.has_driver(mount) => format!(
+        Some(mount) if plan.project.has_volume_driver(mount) => format!(
             "to move the data, stop {name} on {from}, copy the volume to {to} yourself, and use \
              {force}"
         ),
@@ -104,11 +104,11 @@ fn home_command(plan: &Plan<'_>, name: &str) -> String {
 fn former_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     let own = &plan.cluster.hostname;
     let (host, why) = plan
-        .home(name)
+        .data_home(name)
         .map(|home| (&*home.host, home.reason.explanation()))
         .unwrap_or_default();
     let problem = Problem::failed(
-        PART,
+        PROBLEM_COMPONENT,
         format!(
             "{} now has its data on {host} ({why})",
             plan.project.qualified_name(name)
@@ -120,7 +120,7 @@ fn former_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     .fix(format!(
         "{}, which keeps the volume; only if {own} has the newer data, switch clients to it by \
          running this on {own}",
-        plan.advice().how_to_remove(name, own)
+        plan.fix_wording().how_to_remove(name, own)
     ))
     .run(home_command(plan, name));
     FailedCheck::new(CheckCode::OutdatedCopy, [name, host], problem)
@@ -133,9 +133,12 @@ fn second_copy_error(
     source: &str,
     how_to_move: &str,
 ) -> FailedCheck {
-    let force = plan.advice().force_flag();
-    let (own, advice) = (&plan.cluster.hostname, plan.advice());
-    let (qualified, instances) = (plan.project.qualified_name(name), plan.other_copies(name));
+    let force = plan.fix_wording().force_flag();
+    let (own, advice) = (&plan.cluster.hostname, plan.fix_wording());
+    let (qualified, instances) = (
+        plan.project.qualified_name(name),
+        plan.remote_instances_with_other_data(name),
+    );
     let mut living = from.hosts.clone();
     living.retain(|host| {
         !instances
@@ -155,7 +158,7 @@ fn second_copy_error(
             rename_note(name, &from.service.service)
         )
     };
-    let problem = Problem::failed(PART, what).because(format!(
+    let problem = Problem::failed(PROBLEM_COMPONENT, what).because(format!(
         "{name} keeps data in {source}, so a second instance on {own} would have different data"
     ));
     let (remove, hint) = (advice.how_to_remove(name, own), cache_hint(plan, name));
@@ -165,7 +168,7 @@ fn second_copy_error(
              {own}, and restore a backup",
             format_list(&from.hosts)
         ))
-    } else if !instances.is_empty() && !current_records(plan, name).is_empty() {
+    } else if !instances.is_empty() && !current_mount_records(plan, name).is_empty() {
         problem
             .fix(format!(
                 "{remove}{hint}; only if {own} has the current data, switch clients to it by \
@@ -192,7 +195,7 @@ fn missing_copy_error(
     gap: CopyDefect,
     how_to_move: &str,
 ) -> FailedCheck {
-    let force = plan.advice().force_flag();
+    let force = plan.fix_wording().force_flag();
     let (host, own) = (format_list(&from.hosts), &plan.cluster.hostname);
     let hint = cache_hint(plan, name);
     let (code, remedy) = match gap {
@@ -215,7 +218,7 @@ fn missing_copy_error(
         "{name} {has} data on {host}{}",
         rename_note(name, &from.service.service)
     );
-    let problem = Problem::failed(PART, what)
+    let problem = Problem::failed(PROBLEM_COMPONENT, what)
         .because(format!("on {own}, {source} {}", describe_defect(gap)))
         .fix(remedy);
     FailedCheck::new(code, [name, &host], problem)
@@ -235,7 +238,7 @@ fn relocation_error(
     to: Option<MountSource>,
     gap: CopyDefect,
 ) -> FailedCheck {
-    let force = plan.advice().force_flag();
+    let force = plan.fix_wording().force_flag();
     let MountRecord {
         service,
         path,
@@ -247,8 +250,8 @@ fn relocation_error(
         "{name} would leave its data behind in {source} on {own}{}",
         rename_note(name, service)
     );
-    let problem = Problem::failed(PART, what);
-    let problem = if is_detached(plan, from) && gap == CopyDefect::Empty {
+    let problem = Problem::failed(PROBLEM_COMPONENT, what);
+    let problem = if is_detached_volume(plan, from) && gap == CopyDefect::Empty {
         explain_detached_volume(plan, problem, from, to.as_ref())
     } else if let Some(to) = &to {
         let (copy, otherwise) = match gap {
@@ -263,7 +266,7 @@ fn relocation_error(
             MountSource::Path(_) => cache_hint(plan, name),
             _ => String::new(),
         };
-        let end = if was_used(plan, to) || gap == CopyDefect::Older {
+        let end = if was_source_used(plan, to) || gap == CopyDefect::Older {
             format!(", then use {force}")
         } else {
             String::new()
@@ -299,7 +302,7 @@ fn explain_detached_volume(
     from: &MountRecord,
     to: Option<&MountSource>,
 ) -> Problem {
-    let force = plan.advice().force_flag();
+    let force = plan.fix_wording().force_flag();
     let path = &from.path;
     let problem = problem.because(format!(
         "the container that had it at {path} was removed after `sidecar down`"
@@ -323,12 +326,12 @@ fn explain_detached_volume(
 }
 
 fn redirection_error(plan: &Plan<'_>, name: &str, title: &str, path: &str) -> FailedCheck {
-    let force = plan.advice().force_flag();
+    let force = plan.fix_wording().force_flag();
     let what = format!(
         "{name} would no longer find its data on {}",
         plan.cluster.hostname
     );
-    let problem = Problem::failed(PART, what)
+    let problem = Problem::failed(PROBLEM_COMPONENT, what)
         .because(format!(
             "the data is in {path}, but {title} now points to a different path"
         ))
@@ -340,11 +343,14 @@ fn redirection_error(plan: &Plan<'_>, name: &str, title: &str, path: &str) -> Fa
 }
 
 fn departure_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
-    let force = plan.advice().force_flag();
+    let force = plan.fix_wording().force_flag();
     let own = &plan.cluster.hostname;
-    let (add, hint) = (plan.advice().how_to_add(name, own), cache_hint(plan, name));
+    let (add, hint) = (
+        plan.fix_wording().how_to_add(name, own),
+        cache_hint(plan, name),
+    );
     let problem = Problem::failed(
-        PART,
+        PROBLEM_COMPONENT,
         format!("{name} has data on {own}, but would no longer run on that host"),
     );
     let cause = format!("clients would lose access to the data in {source}");
@@ -353,7 +359,7 @@ fn departure_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
             "{add}; if another host has the current data, use {force}, which keeps all \
              volumes{hint}"
         )),
-        Some(home) if has_handed_over(plan, name, plan.container(name)) => problem
+        Some(home) if has_handed_over(plan, name, plan.newest_container(name)) => problem
             .because(format!(
                 "{name} has moved to {}, and its old data is in {source}",
                 home.host
@@ -385,7 +391,7 @@ fn second_writer_error(
 ) -> FailedCheck {
     let word = shell_quote(container);
     let what = format!("{name} would share {source} with the container {container}");
-    let problem = Problem::failed(PART, what)
+    let problem = Problem::failed(PROBLEM_COMPONENT, what)
         .because(format!(
             "{container} is not in the Compose file but is still running, and two writers could \
              corrupt the data in {path}"
@@ -399,13 +405,13 @@ fn second_writer_error(
 }
 
 fn lost_home_error(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> FailedCheck {
-    let force = plan.advice().force_flag();
+    let force = plan.fix_wording().force_flag();
     let own = &plan.cluster.hostname;
     let what = format!(
         "{} had its data on {own}, but that data is gone",
         plan.project.qualified_name(name)
     );
-    let problem = Problem::failed(PART, what)
+    let problem = Problem::failed(PROBLEM_COMPONENT, what)
         .because(format!(
             "{} {}",
             mount.display_name_with_path(),

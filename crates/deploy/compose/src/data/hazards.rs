@@ -16,7 +16,10 @@ use docker::is_for_logs_or_sockets;
 
 use super::{
     homes::{has_handed_over, was_home},
-    local::{current_records, has_foreign_files, is_detached, lost_mount, may_have_data, was_used},
+    local::{
+        current_mount_records, empty_mount_without_other_data, has_foreign_files,
+        is_detached_volume, may_have_data, was_source_used,
+    },
     remote::{RemoteData, remote_data},
 };
 use crate::{
@@ -124,7 +127,7 @@ pub fn data_state(plan: &Plan<'_>, name: &str) -> DataState {
 }
 
 /// Returns the hazards of a plan for one service. `containers` are those that stay or are replaced.
-pub(crate) fn find<'a>(
+pub(crate) fn find_hazards<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
@@ -144,12 +147,12 @@ pub(crate) fn find<'a>(
             Some(from) => hazards.extend(arrival_hazard(plan, name, from)),
             None => {
                 hazards.extend(
-                    current_records(plan, name)
+                    current_mount_records(plan, name)
                         .into_iter()
                         .filter_map(|from| relocation_hazard(plan, name, from)),
                 );
                 hazards.extend(
-                    lost_home(plan, name)
+                    empty_mount_on_home(plan, name)
                         .filter(|_| container.is_none())
                         .map(Hazard::LostHome),
                 );
@@ -157,7 +160,7 @@ pub(crate) fn find<'a>(
         }
         let last = container.or_else(|| plan.removed_container(name));
         hazards.extend(last.and_then(|container| redirection_hazard(plan, container)));
-        hazards.extend(second_writer(plan, name, containers));
+        hazards.extend(second_writer_hazard(plan, name, containers));
     }
     hazards
 }
@@ -174,17 +177,19 @@ fn arrival_hazard<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<H
             || mount
                 .real_source
                 .as_ref()
-                .is_some_and(|source| was_used(plan, source));
-        copy_defect(original, project.contents(mount), was_used)
+                .is_some_and(|source| was_source_used(plan, source));
+        copy_defect(original, project.mount_contents(mount), was_used)
     };
     // Take the strongest evidence, over all mounts, that data was copied here.
     let copies = service
         .data_mounts()
         .filter(|mount| gap_of(mount).is_none());
-    let copied = copies.map(|mount| project.contents(mount).files).max();
+    let copied = copies
+        .map(|mount| project.mount_contents(mount).files)
+        .max();
     // The mounts on the old host cannot be inspected from here. If one mount here holds copied
     // data, assume that the other mounts hold configuration or were empty on the old host too.
-    let is_excused = |mount: &ServiceMount| match project.contents(mount).files {
+    let is_excused = |mount: &ServiceMount| match project.mount_contents(mount).files {
         _ if mount.role == MountRole::Logs => copied.is_some(),
         FileState::Missing => mount.is_anonymous() && copied == Some(FileState::Data),
         FileState::None => copied == Some(FileState::Data),
@@ -194,7 +199,7 @@ fn arrival_hazard<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<H
     let lacking = service.data_mounts().filter(|mount| !is_excused(mount));
     let lacking = lacking.filter_map(|mount| Some((mount, gap_of(mount)?)));
     if let Some((mount, gap)) =
-        lacking.min_by_key(|(mount, _)| project.contents(mount).files == FileState::Unwritten)
+        lacking.min_by_key(|(mount, _)| project.mount_contents(mount).files == FileState::Unwritten)
     {
         return Some(Hazard::Arrival {
             from,
@@ -206,7 +211,7 @@ fn arrival_hazard<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<H
         .service
         .volume_paths
         .iter()
-        .any(|path| !service.stores_at(path));
+        .any(|path| !service.has_data_mount_at(path));
     let needed = if has_image_volume {
         FileState::Data
     } else {
@@ -221,8 +226,8 @@ fn arrival_hazard<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<H
 
 fn relocation_hazard<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Option<Hazard<'a>> {
     let scan = &plan.project.scan;
-    let mut to = plan.project.next_source(name, &from);
-    to.take_if(|to| *to == from.source && is_detached(plan, &from));
+    let mut to = plan.project.next_mount_source(name, &from);
+    to.take_if(|to| *to == from.source && is_detached_volume(plan, &from));
     let copy = scan.contents_of(to.as_ref());
     let container = plan.last_container(&from.service);
     let is_running = container.is_some_and(|container| container.is_running);
@@ -242,7 +247,8 @@ fn relocation_hazard<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Opti
     let gap = copy_defect(
         original,
         copy,
-        to.as_ref().is_some_and(|source| was_used(plan, source)),
+        to.as_ref()
+            .is_some_and(|source| was_source_used(plan, source)),
     )?;
     is_at_stake.then_some(Hazard::Relocation { from, to, gap })
 }
@@ -296,7 +302,7 @@ pub(crate) fn redirect_target(
     let subdirectory = Path::new(old).strip_prefix(&record.path).ok()?;
     let moved = service
         .mount_of(&record.source)
-        .filter(|_| !service.stores_at(&record.path));
+        .filter(|_| !service.has_data_mount_at(&record.path));
     match Path::new(new).strip_prefix(moved.map_or(&record.path, |mount| &mount.target)) {
         Ok(next) if next == subdirectory => None,
         Ok(next) => Some(NewTarget::Sibling(Path::new(&record.path).join(next))),
@@ -342,7 +348,7 @@ fn abandoned_source(
     let had_plain_compose = plan.is_first_run() && !plan.cluster.is_guest;
     let was_taken_down = was_chosen && plan.removed_container(name).is_some();
     let is_in_use = |mount: &&ServiceMount| {
-        let contents = project.contents(mount);
+        let contents = project.mount_contents(mount);
         container.is_some()
             || (was_taken_down && contents.files != FileState::Missing)
             || (was_chosen && contents.is_filled())
@@ -353,7 +359,7 @@ fn abandoned_source(
     if let Some(mount) = service
         .data_mounts()
         .filter(is_in_use)
-        .max_by_key(|mount| project.contents(mount).files)
+        .max_by_key(|mount| project.mount_contents(mount).files)
     {
         return Some(mount.display_name_with_path());
     }
@@ -368,7 +374,7 @@ fn abandoned_source(
         (is_called || had_plain_compose)
             && project.scan.contents_of(Some(&record.source)).files == FileState::Data
     };
-    match current_records(plan, name).into_iter().find(is_left) {
+    match current_mount_records(plan, name).into_iter().find(is_left) {
         Some(record) => Some(format!("{} at {}", record.source, record.path)),
         None => container
             .and_then(|_| service.data_label())
@@ -379,7 +385,7 @@ fn abandoned_source(
 /// Finds a running orphan, or the same service in another project, that uses a mount source which
 /// is new to this service. Services in one Compose file may share a mount on purpose, so they are
 /// ignored.
-fn second_writer<'a>(
+fn second_writer_hazard<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
@@ -416,9 +422,9 @@ fn second_writer<'a>(
 
 /// Returns the empty mount if this host is the service's home but unexpectedly has no data. After
 /// `down -v` the service is still in the placement, so an empty start is expected.
-fn lost_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
-    let has_callers = plan.names().any(|other| plan.runs_elsewhere(other));
+fn empty_mount_on_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
+    let has_callers = plan.service_names().any(|other| plan.runs_elsewhere(other));
     let is_unexpected =
-        has_callers && plan.home(name).is_some() && !plan.previous.services.contains(name);
-    lost_mount(plan, name).filter(|_| is_unexpected)
+        has_callers && plan.data_home(name).is_some() && !plan.previous.services.contains(name);
+    empty_mount_without_other_data(plan, name).filter(|_| is_unexpected)
 }

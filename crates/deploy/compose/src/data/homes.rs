@@ -13,7 +13,7 @@ use crate::{plan::Plan, project::LocalContainer, rules::CheckCode};
 
 /// Whether this host is a former home of the service.
 pub(crate) fn was_home(plan: &Plan<'_>, name: &str) -> bool {
-    plan.home(name)
+    plan.data_home(name)
         .is_some_and(|home| home.former_hosts.contains(&plan.cluster.hostname))
 }
 
@@ -27,7 +27,7 @@ pub fn has_handed_over(plan: &Plan<'_>, name: &str, container: Option<&LocalCont
     else {
         return false;
     };
-    let is_decided = home.reason.is_explicit() || was_home(plan, name);
+    let is_decided = home.reason.is_operator_decision() || was_home(plan, name);
     match container {
         Some(plain) if plain.is_unmanaged() => is_decided && !plain.is_running,
         Some(_) => true,
@@ -50,7 +50,7 @@ pub(crate) fn has_working_copy(plan: &Plan<'_>, name: &str) -> bool {
         .homes
         .as_ref()
         .map_or(&[][..], |homes| &homes.silent);
-    plan.other_copies(name)
+    plan.remote_instances_with_other_data(name)
         .into_iter()
         .any(|copy| !copy.is_gone() && !copy.is_unhealthy() && !silent.contains(&copy.hostname))
 }
@@ -58,8 +58,8 @@ pub(crate) fn has_working_copy(plan: &Plan<'_>, name: &str) -> bool {
 /// Records *forced copies*: stateful services that the user forced to run here while another host
 /// also runs them. Traffic is balanced over both hosts. The mark is cleared when this host becomes
 /// the service's home, or this copy would still get traffic after the data moves elsewhere.
-pub fn accept_copies(plan: &mut Plan<'_>) {
-    let is_copy = |name: &&str| match plan.home(name) {
+pub fn record_forced_copies(plan: &mut Plan<'_>) {
+    let is_copy = |name: &&str| match plan.data_home(name) {
         Some(home) if home.host == plan.cluster.hostname => false,
         _ if plan.previous.copies.contains(*name) => true,
         _ => !has_outdated_copy(plan, name) && has_working_copy(plan, name),
@@ -74,11 +74,11 @@ pub fn new_homes<'a>(plan: &Plan<'a>) -> Vec<(&'a str, HomeReason)> {
         !plan.previous.services.contains(*name) && !plan.placement.copies.contains(*name)
     });
     added
-        .filter_map(|name| Some((name, reason_to_move(plan, name)?)))
+        .filter_map(|name| Some((name, reason_to_become_home(plan, name)?)))
         .collect()
 }
 
-fn reason_to_move(plan: &Plan<'_>, name: &str) -> Option<HomeReason> {
+fn reason_to_become_home(plan: &Plan<'_>, name: &str) -> Option<HomeReason> {
     let service = &plan.project.services[name];
     // Older agents do not record homes.
     plan.cluster.homes.as_ref()?;
@@ -86,13 +86,14 @@ fn reason_to_move(plan: &Plan<'_>, name: &str) -> Option<HomeReason> {
         return None;
     }
     remote_data(plan, name)?;
-    let is_lost = plan.home(name).is_some_and(|home| !home.is_member) || plan.runs_elsewhere(name);
+    let is_lost =
+        plan.data_home(name).is_some_and(|home| !home.is_member) || plan.runs_elsewhere(name);
     let is_copied = has_files(plan, name)
         && !plan
             .placement
             .overridden
             .iter()
-            .any(|id| id.is(CheckCode::EmptyCopy, name));
+            .any(|id| id.has_code_and_subject(CheckCode::EmptyCopy, name));
     Some(match is_copied && !is_lost {
         true => HomeReason::Move,
         false => HomeReason::Restore,

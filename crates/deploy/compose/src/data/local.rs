@@ -14,7 +14,11 @@ const FORMER_RECORDS_MAX: usize = 32;
 impl Project {
     /// Returns the mount source that the service's next container will have at the path of
     /// `record`, or `None` if it starts with no files there.
-    pub(crate) fn next_source(&self, name: &str, record: &MountRecord) -> Option<MountSource> {
+    pub(crate) fn next_mount_source(
+        &self,
+        name: &str,
+        record: &MountRecord,
+    ) -> Option<MountSource> {
         let service = self.services.get(name)?;
         let named = service
             .volumes
@@ -28,7 +32,7 @@ impl Project {
             None if service.mount_of(&record.source).is_some() => Some(record.source.clone()),
             None => {
                 let above = service.volumes.iter().filter_map(|mount| {
-                    Some((mount.target.len(), mount.source_below(&record.path)?))
+                    Some((mount.target.len(), mount.host_source_of_path(&record.path)?))
                 });
                 above
                     .max_by_key(|(length, _)| *length)
@@ -39,12 +43,12 @@ impl Project {
 }
 
 /// The mount sources in which a service has its data now, under this name or an earlier one.
-pub fn current_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
+pub fn current_mount_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
     let present = plan.records.iter().filter(|record| !record.is_former);
     let own =
         present.filter(|record| record.service == name || is_renamed_from(plan, name, record));
     let matters = |record: &&MountRecord| {
-        !is_detached(plan, record)
+        !is_detached_volume(plan, record)
             || plan
                 .project
                 .scan
@@ -59,7 +63,7 @@ pub fn current_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
 
 /// Whether the record is for an anonymous volume whose container was removed, so that Compose will
 /// not mount it again.
-pub(crate) fn is_detached(plan: &Plan<'_>, record: &MountRecord) -> bool {
+pub(crate) fn is_detached_volume(plan: &Plan<'_>, record: &MountRecord) -> bool {
     record.source.is_anonymous() && plan.removed_container(&record.service).is_some()
 }
 
@@ -80,7 +84,7 @@ fn is_renamed_from(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
         && removed.image.is_some()
         && service.image.as_deref() == removed.image;
     let has_same_mount =
-        service.stores_at(&record.path) && service.mount_of(&record.source).is_some();
+        service.has_data_mount_at(&record.path) && service.mount_of(&record.source).is_some();
     is_new
         && !plan.project.services.contains_key(&record.service)
         && (has_same_mount || has_same_image || service.may_be_rename_of(&removed))
@@ -95,17 +99,17 @@ fn leftover_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
     }
     let (project, scan) = (plan.project, &plan.project.scan);
     let mut mounts = project.services[name].data_mounts();
-    let new =
-        mounts.find(|mount| mount.is_named_volume() && !project.contents(mount).is_filled())?;
+    let new = mounts
+        .find(|mount| mount.is_named_volume() && !project.mount_contents(mount).is_filled())?;
     let (spare, _) = scan.contents.iter().find(|(source, contents)| {
-        contents.shows_use && contents.files == FileState::Data && !project.mounts(source)
+        contents.shows_use && contents.files == FileState::Data && !project.is_mounted(source)
     })?;
-    Some(new.record(name, spare, scan.at?))
+    Some(new.to_mount_record(name, spare, scan.at?))
 }
 
 /// Whether a container has run with this mount source. If so, its files do not prove that data was
 /// copied there.
-pub(super) fn was_used(plan: &Plan<'_>, source: &MountSource) -> bool {
+pub(super) fn was_source_used(plan: &Plan<'_>, source: &MountSource) -> bool {
     let is_there = |record: &MountRecord| record.source == *source;
     // A container that never ran does not count: some users run `docker compose create` before
     // copying data.
@@ -116,7 +120,7 @@ pub(super) fn was_used(plan: &Plan<'_>, source: &MountSource) -> bool {
     // Ignore a source that the previous run selected if the service still has its older container.
     let is_pending = |record: &MountRecord| {
         let earlier = plan
-            .container(&record.service)
+            .newest_container(&record.service)
             .map_or(&[][..], |container| &container.records);
         !record.is_former
             && earlier.iter().any(|other| other.since < record.since)
@@ -131,11 +135,11 @@ pub(super) fn was_used(plan: &Plan<'_>, source: &MountSource) -> bool {
 /// Whether a local service gets another mount source for data that it has.
 pub fn changes_data_source(plan: &Plan<'_>, name: &str) -> bool {
     plan.local.contains(name)
-        && current_records(plan, name).iter().any(|record| {
+        && current_mount_records(plan, name).iter().any(|record| {
             let source = Some(&record.source);
             plan.project.scan.contents_of(source).files == FileState::Data
                 && !plan.project.scan.log_directories.contains(&record.source)
-                && plan.project.next_source(name, record).as_ref() != source
+                && plan.project.next_mount_source(name, record).as_ref() != source
         })
 }
 
@@ -147,7 +151,7 @@ pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> 
         let is_kept = container.is_some_and(|own| {
             own.is_running || (mount.is_anonymous() && own.anonymous_volume.is_some())
         });
-        !plan.project.contents(mount).is_filled()
+        !plan.project.mount_contents(mount).is_filled()
             && !is_kept
             && mount.role != MountRole::Logs
             && !was_left_empty(plan, name, mount)
@@ -179,16 +183,19 @@ fn was_left_empty(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
 
 /// Like [`empty_mount`], but returns `None` if another mount has data, because the empty one may
 /// then be unused.
-pub(crate) fn lost_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
+pub(crate) fn empty_mount_without_other_data<'a>(
+    plan: &Plan<'a>,
+    name: &str,
+) -> Option<&'a ServiceMount> {
     let mut mounts = plan.project.services[name].data_mounts();
-    let has_data = mounts.any(|mount| plan.project.contents(mount).files == FileState::Data);
+    let has_data = mounts.any(|mount| plan.project.mount_contents(mount).files == FileState::Data);
     empty_mount(plan, name).filter(|_| !has_data)
 }
 
 /// Whether this host has files in any mount of a service.
 pub fn has_files(plan: &Plan<'_>, name: &str) -> bool {
     let mut mounts = plan.project.services[name].data_mounts();
-    mounts.any(|mount| plan.project.contents(mount).is_filled())
+    mounts.any(|mount| plan.project.mount_contents(mount).is_filled())
 }
 
 /// Records in the placement where the data is once the plan is applied.
@@ -209,7 +216,7 @@ pub fn record_mounts(plan: &mut Plan<'_>) {
     for name in plan.local.iter().filter(|name| may_have_data(plan, name)) {
         for mount in project.services[*name].data_mounts() {
             if let Some((source, now)) = mount.real_source.as_ref().zip(project.scan.at) {
-                upsert_record(&mut records, &mount.record(name, source, now));
+                upsert_record(&mut records, &mount.to_mount_record(name, source, now));
             }
         }
     }
@@ -241,7 +248,7 @@ pub fn may_have_data(plan: &Plan<'_>, name: &str) -> bool {
 /// Whether a mount's files belong to something else: the host, or (for an inactive service) an
 /// active service.
 pub(super) fn has_foreign_files(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
-    let active = plan.names().filter(|other| plan.is_active(other));
+    let active = plan.service_names().filter(|other| plan.is_active(other));
     let mut mounts = active.flat_map(|other| plan.project.services[other].data_mounts());
     mount.is_temporary_directory()
         || (!plan.is_active(name)

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use discovery::docker::placement::DataService;
 
-use super::local::{current_records, lost_mount};
+use super::local::{current_mount_records, empty_mount_without_other_data};
 use crate::plan::Plan;
 
 /// The data that a service's clients use, when it is on another host.
@@ -24,13 +24,13 @@ pub(crate) fn remote_data(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
     if plan.previous.copies.contains(name) || plan.project.services[name].is_hidden() {
         return None;
     }
-    let copies = plan.other_copies(name);
+    let copies = plan.remote_instances_with_other_data(name);
     let mut hosts = BTreeSet::from_iter(copies.iter().map(|copy| copy.hostname.clone()));
     let has_instance = !hosts.is_empty();
     if !has_instance {
         hosts.insert(host_without_instance(plan, name)?.to_owned());
     }
-    let inventory = plan.cluster.inventories.of(hosts.first()?);
+    let inventory = plan.cluster.inventories.for_host(hosts.first()?);
     let mut service = inventory
         .and_then(|inventory| plan.find_in_inventory(name, inventory))
         .unwrap_or_default();
@@ -45,7 +45,7 @@ fn host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> 
     if home.is_some() || plan.previous.services.contains(name) {
         return Some(&home?.host);
     }
-    let records = current_records(plan, name);
+    let records = current_mount_records(plan, name);
     let earlier_name = records.iter().find(|record| record.service != name);
     if let Some(home) = earlier_name.and_then(|record| plan.recorded_home(&record.service)) {
         return (home != own).then_some(home);
@@ -54,9 +54,11 @@ fn host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> 
     // This host has not run the service recently, so a record that names it counts only if a user
     // chose it.
     let is_named = plan
-        .home(name)
-        .is_some_and(|home| home.reason.is_explicit());
-    let outdates = |home: &String| home != own || (is_named && lost_mount(plan, name).is_none());
+        .data_home(name)
+        .is_some_and(|home| home.reason.is_operator_decision());
+    let outdates = |home: &String| {
+        home != own || (is_named && empty_mount_without_other_data(plan, name).is_none())
+    };
     let traced = plan.cluster.other_inventories().find(|other| {
         plan.find_in_inventory(name, other).is_some_and(|trace| {
             plan.recorded_home(&trace.service)

@@ -1,7 +1,7 @@
 //! Orders one host's steps and groups them into batches. Does no I/O.
 //!
-//! [`DependencyGraph::next`] decides the order. Replacements that are ready at the same time share
-//! a step, unless one service calls the other or memory is short.
+//! [`DependencyGraph::next_work`] decides the order. Replacements that are ready at the same time
+//! share a step, unless one service calls the other or memory is short.
 //!
 //! Servers of the same application may be *backups* of each other behind a load balancer, as `blue`
 //! and `green` are. They are never stopped together, and one that is down comes back before another
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Maximum number of services replaced in parallel, unless `--parallel` is given.
-const PARALLEL_MAX: usize = 16;
+const PARALLEL_REPLACEMENTS_MAX: usize = 16;
 /// Estimated memory use of the processes that perform one replacement, in KiB.
 const REPLACEMENT_MEMORY_KIB: u64 = 64 << 10;
 
@@ -53,7 +53,7 @@ pub(super) fn order_steps<'a>(
             match step {
                 Step::Check(services) => unchecked.extend(services),
                 Step::Start(_) => {
-                    add_start(release, changes, &mut steps, name);
+                    add_start_step(release, changes, &mut steps, name);
                     unchecked.extend(Some(name).filter(|name| release.is_local(name)));
                 }
                 Step::Replace(mut together) => {
@@ -77,7 +77,7 @@ pub(super) fn order_steps<'a>(
                     let mut awaited: Vec<_> = unchecked.extract_if(.., is_new_callee).collect();
                     for backup in together
                         .iter()
-                        .flat_map(|one| backup_services(release, changes, one))
+                        .flat_map(|one| failover_services(release, changes, one))
                     {
                         // During `sidecar up`, an earlier stage may have started the backup
                         // (failover) service.
@@ -113,7 +113,7 @@ fn can_run_in_parallel(
         |one: &str, other: &str| one == other || graph.calls(one, other) || graph.calls(other, one);
     let mut services = others.iter().flat_map(|other| &other.services);
     let is_related = services.any(|other| new.services.iter().any(|name| are_related(name, other)));
-    let backups = backup_services(release, changes, new);
+    let backups = failover_services(release, changes, new);
     let stops_backup = others.iter().any(|other| {
         other.strategy != Strategy::StartFirst
             && other.services.iter().any(|name| backups.contains(name))
@@ -134,7 +134,7 @@ fn can_run_in_parallel(
     let has_room = match changes.options.parallel {
         Some(number) => others.len() < number.get(),
         None => {
-            others.len() < PARALLEL_MAX
+            others.len() < PARALLEL_REPLACEMENTS_MAX
                 && needed.is_some_and(|needed| needed <= changes.memory.available)
         }
     };
@@ -145,7 +145,7 @@ fn can_run_in_parallel(
 
 /// Guesses which services take over the traffic while `replacement` runs, as `green` does for
 /// `blue`. `--parallel` above 1 overrides this guess.
-fn backup_services<'a>(
+fn failover_services<'a>(
     release: &Release<'a>,
     changes: &Changes,
     replacement: &Replacement<'_>,
@@ -186,7 +186,7 @@ fn is_recovering(release: &Release<'_>, changes: &Changes, name: &str) -> bool {
 /// Adds a service to the last `Start` step if possible, so that one Compose run starts several. A
 /// service that waits for another's health gets its own step, because Compose would wait without a
 /// timeout.
-fn add_start<'a>(
+fn add_start_step<'a>(
     release: &Release<'a>,
     changes: &Changes,
     steps: &mut Vec<Step<'a>>,
@@ -246,7 +246,7 @@ fn next_services<'a>(
     let preference = |work: &PendingWork<'_>| {
         let name = work.service;
         let awaits_backup = recovering.iter().any(|other| match &open[name][..] {
-            [Step::Replace(own)] => backup_services(release, changes, &own[0]).contains(other),
+            [Step::Replace(own)] => failover_services(release, changes, &own[0]).contains(other),
             _ => false,
         });
         let is_callee = |other: &&str| *other != name && graph.calls(name, other);
@@ -259,6 +259,6 @@ fn next_services<'a>(
             release.service(name).has_fixed_port(),
         ]
     };
-    let next = graph.next(&pending_work(open), urgent, preference);
+    let next = graph.next_work(&pending_work(open), urgent, preference);
     next.into_iter().map(|position| names[position]).collect()
 }

@@ -20,7 +20,7 @@ use crate::{
     project::{
         Project,
         contents::resolve_symlinks,
-        sections::{Build, WithRawJson, unescaped},
+        sections::{Build, WithRawJson, unescape_dollars},
     },
 };
 
@@ -34,7 +34,7 @@ pub(super) struct BuildOverrides {
 
 /// Writes the temporary Dockerfiles and the Compose file that selects them. Returns `None` if no
 /// build can see a stored variable.
-pub(super) fn prepare(
+pub(super) fn write_build_overrides(
     engine: &DockerEngine,
     project: &Project,
     services: &[&str],
@@ -43,7 +43,8 @@ pub(super) fn prepare(
         return Ok(None);
     };
     let has_root = |context: &str| {
-        context.starts_with('/') && root.starts_with(resolve_symlinks(unescaped(context).as_ref()))
+        context.starts_with('/')
+            && root.starts_with(resolve_symlinks(unescape_dollars(context).as_ref()))
     };
     let has_root_as_additional = |build: &Build| {
         build
@@ -110,8 +111,8 @@ fn copy_dockerfile(
     override_file: &Path,
 ) -> io::Result<Value> {
     let context =
-        resolve_symlinks(unescaped(build.context.as_deref().unwrap_or_default()).as_ref());
-    let mut original = context.join(unescaped(
+        resolve_symlinks(unescape_dollars(build.context.as_deref().unwrap_or_default()).as_ref());
+    let mut original = context.join(unescape_dollars(
         build.dockerfile.as_deref().unwrap_or("Dockerfile"),
     ));
     // Docker also accepts the default name in lower case.
@@ -121,7 +122,7 @@ fn copy_dockerfile(
     }
     let mut settings = build.whole.as_object().cloned().unwrap_or_default();
     let dockerfile = match settings.remove("dockerfile_inline") {
-        Some(Value::String(inline)) => unescaped(&inline).into_bytes(),
+        Some(Value::String(inline)) => unescape_dollars(&inline).into_bytes(),
         _ => fs::read(&original).map_err(with_path(&original))?,
     };
     fs::write(copy, dockerfile).map_err(with_path(copy))?;

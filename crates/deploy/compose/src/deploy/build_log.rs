@@ -13,12 +13,12 @@ use tokio::{
     process::Command,
 };
 
-use super::effects::{ONLY_TASK, Progress};
-use crate::{compose_cli::variables::UNSET_WARNING, console::Console};
+use super::effects::{Progress, SINGLE_TASK_NUMBER};
+use crate::{compose_cli::variables::UNSET_WARNING_SUFFIX, console::Console};
 
 /// Maximum number of buffered lines. The latest are kept, since the cause of a failure is at the
 /// end.
-const LINES_MAX: usize = 2000;
+const BUFFERED_LINES_MAX: usize = 2000;
 /// Maximum line length. Longer lines are split.
 const LINE_BYTES_MAX: u64 = 16 << 10;
 
@@ -50,19 +50,19 @@ pub(super) async fn run(
             break;
         }
         let line = String::from_utf8_lossy(&line).trim_end().to_owned();
-        if line.contains(UNSET_WARNING) {
+        if line.contains(UNSET_WARNING_SUFFIX) {
             continue;
         }
         is_shown |= !progress.is_live() && is_uncached_step(&line);
         if !is_shown && !line.is_empty() {
-            progress.detail(ONLY_TASK, &line);
+            progress.detail(SINGLE_TASK_NUMBER, &line);
         }
-        if held.len() == LINES_MAX {
+        if held.len() == BUFFERED_LINES_MAX {
             held.pop_front();
         }
         held.push_back(line);
         if is_shown {
-            progress.detail(ONLY_TASK, "");
+            progress.detail(SINGLE_TASK_NUMBER, "");
             held.drain(..).for_each(|line| (console.line)(&line));
         }
     }

@@ -80,7 +80,7 @@ impl SharedNetwork {
 impl Changes {
     /// Whether an earlier run left unfinished state in the release record, or a container snapshot.
     /// The last stage of a deploy clears both.
-    pub fn has_leftovers(&self) -> bool {
+    pub fn has_unfinished_run_state(&self) -> bool {
         !(self.record.unfinished.is_empty()
             && self.record.pending_addresses.is_empty()
             && self.snapshots.is_empty())

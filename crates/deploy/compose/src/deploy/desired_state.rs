@@ -48,7 +48,7 @@ impl Release<'_> {
                 goal.services.insert(
                     name.to_owned(),
                     ServiceGoal {
-                        qualified: self.qualified(name),
+                        qualified: self.qualified_name(name),
                         replicas,
                         is_worker: project.ports(name).is_empty(),
                         may_finish: project.may_exit(name),

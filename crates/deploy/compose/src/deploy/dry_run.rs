@@ -35,9 +35,9 @@ pub(super) async fn predict_changes(
     if services.is_empty() || are_known_to_be_current(release, &compared) {
         return Ok(Changes::default());
     }
-    let overrides = without_copied_files(release.project);
+    let overrides = override_without_copied_files(release.project);
     let extra_file = (!overrides.is_empty()).then_some("--file=-");
-    let mut line = engine.compose(extra_file.as_slice()).with([
+    let mut line = engine.compose_command(extra_file.as_slice()).with_args([
         "--dry-run",
         "up",
         "--no-start",
@@ -55,14 +55,14 @@ pub(super) async fn predict_changes(
             line.args.push(format!("--scale={name}={count}"));
         }
     }
-    let report = run_with_stderr(&line.with(services), overrides.as_bytes()).await;
+    let report = run_with_stderr(&line.with_args(services), overrides.as_bytes()).await;
     let report = report.map_err(|cause| {
         command_error(
             "`docker compose up --dry-run` failed, so nothing was changed",
             &cause,
         )
     })?;
-    let mut changes = match parse(&report, &compared) {
+    let mut changes = match parse_dry_run_output(&report, &compared) {
         // Compose mentions no container if the only running one has exited since the deploy listed
         // it.
         Err(_) if !report.contains("Container ") => {
@@ -72,7 +72,7 @@ pub(super) async fn predict_changes(
                     .map(|container| engine.inspect(&container.id)),
             )
             .await?;
-            parse(&report, &Vec::from_iter(&present))?
+            parse_dry_run_output(&report, &Vec::from_iter(&present))?
         }
         result => result?,
     };
@@ -111,7 +111,7 @@ fn are_known_to_be_current(release: &Release<'_>, containers: &[&LocalContainer]
 
 /// Returns an override for the secrets and configs that Compose copies into a container, which the
 /// dry run of version 2.26 fails to simulate. Their contents are no part of a service's hash.
-fn without_copied_files(project: &Project) -> String {
+fn override_without_copied_files(project: &Project) -> String {
     let mut text = String::new();
     for (section, declared) in [("secrets", &project.secrets), ("configs", &project.configs)] {
         let entries = declared.as_object().into_iter().flatten();
@@ -144,7 +144,10 @@ async fn is_unchanged(
         && image_id(engine, release, name).await.as_ref() == Some(&container.image_id)
 }
 
-pub(crate) fn parse(report: &str, containers: &[&LocalContainer]) -> Result<Changes, Error> {
+pub(crate) fn parse_dry_run_output(
+    report: &str,
+    containers: &[&LocalContainer],
+) -> Result<Changes, Error> {
     let mut changes = Changes::default();
     let mut events = BTreeMap::<&str, Vec<&str>>::new();
     for line in report.lines() {

@@ -30,10 +30,10 @@ pub trait Engine {
     /// The present state of a container.
     async fn inspect(&self, id: &str) -> Result<LocalContainer, Error>;
     /// The listening TCP sockets of a service's container; `None` if they cannot be seen.
-    fn listeners(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>>;
+    fn listening_sockets(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>>;
     async fn last_run(&self, id: &str) -> LastRun;
     /// Returns the last lines of a container's log, or none if its log driver keeps no log.
-    async fn last_lines(&self, id: &str) -> Vec<String>;
+    async fn last_log_lines(&self, id: &str) -> Vec<String>;
     /// Runs `up` for these services alone.
     async fn up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error>;
     async fn start(&self, id: &str) -> Result<(), Error>;
@@ -66,12 +66,12 @@ pub trait Engine {
     ) -> Result<(Self::Placeholder, Vec<IpAddr>), Error>;
     async fn stop_placeholder(&self, placeholder: Self::Placeholder);
     /// Creates the image of forwarders, unless it exists.
-    async fn prepare_forwarders(&self) -> Result<(), Error>;
+    async fn ensure_forwarder_image(&self) -> Result<(), Error>;
     /// Starts a forwarder at the lowest free address of its network.
     async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error>;
     async fn store_record(&self, record: &ReleaseRecord) -> Result<(), Error>;
     /// Applies `event` to the bind-mounted files that `sidecar up` uploaded for these services.
-    fn change_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error>;
+    fn update_mounted_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error>;
 }
 
 /// What `docker compose up` does with existing containers.
@@ -89,9 +89,9 @@ pub trait Agent {
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error>;
     /// Returns the health check result of a local instance. Unlike the instance's status, it is not
     /// masked by a drain.
-    async fn check(&self, id: &str) -> Result<AgentCheck, Error>;
+    async fn health_check_result(&self, id: &str) -> Result<AgentCheck, Error>;
     /// Returns each instance's call counts for the last minute, from all hosts.
-    async fn calls(&self, service: &str) -> Result<Vec<InstanceCallStats>, Error>;
+    async fn call_stats(&self, service: &str) -> Result<Vec<InstanceCallStats>, Error>;
     async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Error>;
     /// Drains an instance for `timeout`. Waits up to `wait` for all hosts to confirm, and up to
     /// `idle` for open calls to finish.
@@ -104,10 +104,10 @@ pub trait Agent {
     ) -> Result<Commanded, Error>;
     async fn undrain(&self, id: &str) -> Result<(), Error>;
     /// Waits until all hosts route to an instance.
-    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
+    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
     /// Withholds traffic for a few seconds from the service's local instances that are not in
     /// `except`, as long as some instance can take it.
-    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error>;
+    async fn hold_traffic(&self, service: &str, except: &[&str]) -> Result<(), Error>;
     async fn end_hold(&self, service: &str) -> Result<(), Error>;
     /// Makes one attempt to take or renew the cluster's lock for replacing a service.
     async fn acquire_lock(&self, service: &str) -> Result<Turn, Error>;
@@ -115,7 +115,11 @@ pub trait Agent {
     async fn report_event(&self, project: &str, event: &DeployEvent) -> Result<(), Error>;
     /// Compares this host's services with the deploy's desired state. With `asks_peers`, includes
     /// the deploy's other hosts.
-    async fn compare(&self, project: &str, asks_peers: bool) -> Result<Vec<ServiceStatus>, Error>;
+    async fn compare_with_desired_state(
+        &self,
+        project: &str,
+        asks_peers: bool,
+    ) -> Result<Vec<ServiceStatus>, Error>;
 }
 
 #[derive(Debug)]
@@ -138,7 +142,7 @@ pub struct InstanceCallStats {
 }
 
 /// The task number to use when no tasks run in parallel.
-pub const ONLY_TASK: usize = 0;
+pub const SINGLE_TASK_NUMBER: usize = 0;
 
 /// Reports progress to the user. Parallel tasks are identified by number, and each has one action
 /// at a time.

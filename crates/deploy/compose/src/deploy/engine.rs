@@ -9,7 +9,7 @@ use std::{
     path::PathBuf,
 };
 
-use discovery::docker::compose::SERVICE;
+use discovery::docker::compose::SERVICE_LABEL;
 use docker::{DockerClient, LastRun};
 use problem::Error;
 
@@ -40,12 +40,12 @@ pub struct DockerEngine {
 }
 
 impl DockerEngine {
-    pub(super) fn compose_for_user(&self, arguments: &[&str]) -> CommandLine {
-        self.compose.clone().with(arguments)
+    pub(super) fn compose_command_for_user(&self, arguments: &[&str]) -> CommandLine {
+        self.compose.clone().with_args(arguments)
     }
 
-    pub(super) fn compose(&self, arguments: &[&str]) -> CommandLine {
-        self.compose_for_user(&[&["--ansi=never", "--progress=plain"], arguments].concat())
+    pub(super) fn compose_command(&self, arguments: &[&str]) -> CommandLine {
+        self.compose_command_for_user(&[&["--ansi=never", "--progress=plain"], arguments].concat())
     }
 
     async fn run_up(
@@ -54,7 +54,8 @@ impl DockerEngine {
         services: &[&str],
         existing: RecreatePolicy,
     ) -> Result<(), Error> {
-        let mut line = self.compose(&[&["up", "--no-build", "--pull=never"], flags].concat());
+        let mut line =
+            self.compose_command(&[&["up", "--no-build", "--pull=never"], flags].concat());
         match existing {
             RecreatePolicy::ReplaceOutdated => {}
             RecreatePolicy::ReplaceAll => line.args.push("--force-recreate".to_owned()),
@@ -68,7 +69,7 @@ impl DockerEngine {
                 );
             }
         }
-        let outcome = run_without_timeout(&line.with(services)).await;
+        let outcome = run_without_timeout(&line.with_args(services)).await;
         outcome.map_err(|cause| {
             command_error(&format!("cannot start {}", services.join(", ")), &cause)
         })
@@ -79,28 +80,32 @@ impl Engine for DockerEngine {
     type Placeholder = Placeholder;
 
     async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Error> {
-        engine::containers_with_label(&self.docker, &self.project, &format!("{SERVICE}={service}"))
-            .await
+        engine::containers_with_label(
+            &self.docker,
+            &self.project,
+            &format!("{SERVICE_LABEL}={service}"),
+        )
+        .await
     }
 
     async fn inspect(&self, id: &str) -> Result<LocalContainer, Error> {
-        let described = self.docker.describe(id).await;
+        let described = self.docker.inspect_full(id).await;
         let described = described.context("cannot inspect a container")?;
         Ok(LocalContainer::new(&self.project, &described))
     }
 
-    fn listeners(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>> {
+    fn listening_sockets(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>> {
         if !container.is_up() || container.is_stand_in || container.has_host_network {
             return None;
         }
-        engine::listeners(container)
+        engine::listening_sockets(container)
     }
 
     async fn last_run(&self, id: &str) -> LastRun {
         self.docker.last_run(id).await
     }
 
-    async fn last_lines(&self, id: &str) -> Vec<String> {
+    async fn last_log_lines(&self, id: &str) -> Vec<String> {
         logs::last_lines(&self.docker, id).await
     }
 
@@ -158,7 +163,7 @@ impl Engine for DockerEngine {
         snapshot: &Snapshot,
         returned: &mut BTreeMap<String, String>,
     ) -> Result<String, Error> {
-        let created = snapshot.create(&self.docker, returned).await;
+        let created = snapshot.create_container(&self.docker, returned).await;
         let id = created.context(format!("cannot restore {}", snapshot.container.name))?;
         // Tag the restored container's image before the snapshot's tag is removed. The end of the
         // command retries this and reports any failure.
@@ -180,11 +185,11 @@ impl Engine for DockerEngine {
     }
 
     async fn stop_placeholder(&self, placeholder: Placeholder) {
-        placeholder.end().await;
+        placeholder.stop().await;
     }
 
-    async fn prepare_forwarders(&self) -> Result<(), Error> {
-        image::ensure_exists_as(&self.docker, image::FORWARDER_NAME).await
+    async fn ensure_forwarder_image(&self) -> Result<(), Error> {
+        image::ensure_exists_as(&self.docker, image::FORWARDER_IMAGE).await
     }
 
     async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error> {
@@ -196,7 +201,7 @@ impl Engine for DockerEngine {
         self.inspect(&id).await
     }
 
-    fn change_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error> {
+    fn update_mounted_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error> {
         let Some(root) = &self.sent_to else {
             return Ok(());
         };

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeMap, env};
 
-use discovery::docker::compose::PROJECT;
+use discovery::docker::compose::PROJECT_LABEL;
 use docker::Image;
 use problem::{Code, Error, Problem};
 
 use super::{
     build_context, build_log,
-    effects::{ActionOutcome, Engine as _, ONLY_TASK, Progress},
+    effects::{ActionOutcome, Engine as _, Progress, SINGLE_TASK_NUMBER},
     engine::DockerEngine,
     record::ReleaseRecord,
     release::Release,
@@ -19,12 +19,12 @@ use crate::{
     engine::{PlacementStore, image},
     errors::command_error,
     options::DeployOptions,
-    output::{BUILD, PULL},
+    output::{BUILD_ACTION, PULL_ACTION},
 };
 
 /// Disables default attestations. With the containerd store, they give each build of the same files
 /// a new image ID, which would look like a new release.
-const NO_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
+const NO_ATTESTATIONS_VARIABLE: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
 /// Builds and pulls the images, except in a dry run.
 pub async fn build_and_pull(
@@ -58,7 +58,8 @@ struct ImageProvider<'a> {
 
 impl ImageProvider<'_> {
     async fn build(&self, services: &[&str]) -> Result<(), Error> {
-        let private = build_context::prepare(self.engine, self.release.project, services)?;
+        let private =
+            build_context::write_build_overrides(self.engine, self.release.project, services)?;
         self.console
             .warn(private.iter().filter_map(|private| private.warning.clone()));
         let file = private
@@ -74,7 +75,7 @@ impl ImageProvider<'_> {
                 .await;
             before.extend(image.map(|image| (*name, image)));
         }
-        let outcome = self.run(BUILD, &arguments, services).await;
+        let outcome = self.run_compose(BUILD_ACTION, &arguments, services).await;
         // A failed build may have finished some of its images.
         self.console.warn_if_failed(self.record_build(before).await);
         outcome.map_err(|error| error.problem.with_code(Code::BuildFailed).into())
@@ -118,7 +119,7 @@ impl ImageProvider<'_> {
                 .superseded_images
                 .extend(record.previous_images.insert(name.to_owned(), old.id));
         }
-        remove_superseded(engine, &mut record).await;
+        remove_superseded_images(engine, &mut record).await;
         engine.store_record(&record).await
     }
 
@@ -134,18 +135,22 @@ impl ImageProvider<'_> {
                 .await
                 .is_ok_and(|info| !info.has_containerd_store())
         };
-        has_digest && (image.label(PROJECT).is_none() || has_classic_store().await)
+        has_digest && (image.label(PROJECT_LABEL).is_none() || has_classic_store().await)
     }
 
     async fn pull(&self, options: &DeployOptions) -> Result<(), Error> {
         // Without `--policy=always`, Compose skips existing images that have
         // `pull_policy: missing`.
-        const ALWAYS: &[&str] = &["pull", "--policy=always"];
+        const PULL_ALWAYS_ARGS: &[&str] = &["pull", "--policy=always"];
         let services = services_to_pull(self.engine, self.release, options).await;
         let outcome = self
-            .run(
-                PULL,
-                if options.pull { ALWAYS } else { &["pull"] },
+            .run_compose(
+                PULL_ACTION,
+                if options.pull {
+                    PULL_ALWAYS_ARGS
+                } else {
+                    &["pull"]
+                },
                 &services,
             )
             .await;
@@ -164,15 +169,15 @@ impl ImageProvider<'_> {
         let tags = stored_record(self.engine).await?.overwritten_tags;
         // The built image can still run, so a failure gets only the warning below.
         if self
-            .run(
-                PULL,
-                ALWAYS,
+            .run_compose(
+                PULL_ACTION,
+                PULL_ALWAYS_ARGS,
                 &self.services_with_overwritten_tags(&tags).await,
             )
             .await
             .is_err()
         {
-            self.progress.end(ONLY_TASK, ActionOutcome::Failed);
+            self.progress.end(SINGLE_TASK_NUMBER, ActionOutcome::Failed);
         }
         for name in self.services_with_overwritten_tags(&tags).await {
             let what = format!(
@@ -205,7 +210,12 @@ impl ImageProvider<'_> {
     }
 
     /// Runs Compose's `build` or `pull`.
-    async fn run(&self, action: &str, arguments: &[&str], services: &[&str]) -> Result<(), Error> {
+    async fn run_compose(
+        &self,
+        action: &str,
+        arguments: &[&str],
+        services: &[&str],
+    ) -> Result<(), Error> {
         if services.is_empty() {
             return Ok(());
         }
@@ -217,19 +227,20 @@ impl ImageProvider<'_> {
             self.console
                 .warn([warning.fix("to see its name, run `docker compose config --quiet`")]);
         }
-        self.progress.begin(ONLY_TASK, &services.join(", "), action);
+        self.progress
+            .begin(SINGLE_TASK_NUMBER, &services.join(", "), action);
         let mut command = self
             .engine
-            .compose_for_user(arguments)
-            .with(services)
-            .command();
+            .compose_command_for_user(arguments)
+            .with_args(services)
+            .to_command();
 
-        if env::var_os(NO_ATTESTATIONS).is_none() {
-            command.env(NO_ATTESTATIONS, "1");
+        if env::var_os(NO_ATTESTATIONS_VARIABLE).is_none() {
+            command.env(NO_ATTESTATIONS_VARIABLE, "1");
         }
         let cause = match build_log::run(command, self.progress, self.console).await {
             Ok(status) if status.success() => {
-                self.progress.end(ONLY_TASK, ActionOutcome::Done);
+                self.progress.end(SINGLE_TASK_NUMBER, ActionOutcome::Done);
                 return Ok(());
             }
             Ok(status) => format!("Compose failed ({status}); see its output above"),
@@ -274,7 +285,7 @@ pub async fn services_to_pull<'a>(
     let image_of = |name: &str| release.service(name).image.as_deref();
     let (mut pulled, mut if_missing) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
     for name in release.services().filter(|name| release.replicas(name) > 0) {
-        let Some(image) = image_of(name).filter(|image| *image != image::NAME) else {
+        let Some(image) = image_of(name).filter(|image| *image != image::STAND_IN_IMAGE) else {
             continue;
         };
         let is_made_here = built
@@ -318,7 +329,7 @@ async fn stored_record(engine: &DockerEngine) -> Result<ReleaseRecord, Error> {
 
 /// Removes superseded images, and forgets the tags that have gone. An image that a container still
 /// uses is tried again after the next build.
-async fn remove_superseded(engine: &DockerEngine, record: &mut ReleaseRecord) {
+async fn remove_superseded_images(engine: &DockerEngine, record: &mut ReleaseRecord) {
     let docker = &engine.docker;
     for (tag, id) in std::mem::take(&mut record.overwritten_tags) {
         if docker.image(&tag).await.is_ok_and(|image| image.id == id) {

@@ -34,7 +34,7 @@ pub async fn collect_changes(
         if options.recreate.contains(&container.service) {
             changes.outdated.insert(container.id.clone());
         }
-        if let Some(listeners) = engine.listeners(container) {
+        if let Some(listeners) = engine.listening_sockets(container) {
             changes.listeners.insert(container.id.clone(), listeners);
         }
     }
@@ -47,8 +47,8 @@ pub async fn collect_changes(
             || (is_down && changes.record.addresses.contains_key(name))
     };
     if !changes.outdated.is_empty() || release.services().any(may_change_address) {
-        changes.memory = memory::measure(containers);
-        let found = neighbours::find(docker, release, &changes.record).await;
+        changes.memory = memory::measure_memory(containers);
+        let found = neighbours::find_shared_networks(docker, release, &changes.record).await;
         changes.shared_networks = found.context("cannot inspect the networks")?;
     }
     Ok(changes)

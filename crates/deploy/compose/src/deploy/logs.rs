@@ -6,26 +6,26 @@ use std::{cmp::Reverse, path::Path};
 use docker::DockerClient;
 use sys::files::user_file;
 
-use crate::project::{Project, sections::unescaped};
+use crate::project::{Project, sections::unescape_dollars};
 
-const LINES: usize = 15;
-const SECRET_WORDS: [&str; 4] = ["KEY", "PASS", "SECRET", "TOKEN"];
+const LOG_TAIL_LINES: usize = 15;
+const SECRET_NAME_KEYWORDS: [&str; 4] = ["KEY", "PASS", "SECRET", "TOKEN"];
 /// Minimum length of a masked value. Shorter values, such as `true`, occur in any log.
 const SECRET_BYTES_MIN: usize = 6;
 /// Maximum size of a secret's file.
-const FILE_BYTES_MAX: u64 = 1 << 20;
-const MASK: &str = "***";
+const SECRET_FILE_BYTES_MAX: u64 = 1 << 20;
+const SECRET_MASK: &str = "***";
 
 /// Returns the last lines of a container's log, or none if its log driver keeps no log.
 pub async fn last_lines(docker: &DockerClient, id: &str) -> Vec<String> {
-    let log = docker.log(id, LINES).await;
+    let log = docker.tail_logs(id, LOG_TAIL_LINES).await;
     log.unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
 /// Returns the strings to mask in logs: forwarded variables, Compose secrets, passwords in URLs,
 /// and variables that are named like secrets. Logs are masked line by line, so a multi-line value
 /// is split into its lines.
-pub fn secrets(project: &Project) -> Vec<String> {
+pub fn collect_secrets(project: &Project) -> Vec<String> {
     let mut values = project.confidential_values.clone();
     // An image tag is not secret, and shows which version failed.
     values.retain(|value| {
@@ -37,9 +37,9 @@ pub fn secrets(project: &Project) -> Vec<String> {
         .values()
         .flat_map(|service| &service.environment)
     {
-        let value = unescaped(value.as_str().unwrap_or_default());
+        let value = unescape_dollars(value.as_str().unwrap_or_default());
         values.extend(url_passwords(&value).map(str::to_owned));
-        if SECRET_WORDS
+        if SECRET_NAME_KEYWORDS
             .iter()
             .any(|word| name.to_uppercase().contains(word))
         {
@@ -48,7 +48,8 @@ pub fn secrets(project: &Project) -> Vec<String> {
     }
     for (_, secret) in project.secrets.as_object().into_iter().flatten() {
         if let Some(file) = secret["file"].as_str()
-            && let Ok(text) = user_file::read(Path::new(&unescaped(file)), FILE_BYTES_MAX)
+            && let Ok(text) =
+                user_file::read(Path::new(&unescape_dollars(file)), SECRET_FILE_BYTES_MAX)
         {
             values.push(text.to_string());
         }
@@ -65,13 +66,13 @@ pub fn secrets(project: &Project) -> Vec<String> {
 }
 
 /// Masks `secrets` in log lines, and any URL password, which may be short or percent-encoded.
-pub fn redacted(lines: Vec<String>, secrets: &[String]) -> Vec<String> {
+pub fn redact_secrets(lines: Vec<String>, secrets: &[String]) -> Vec<String> {
     let redact = |line: String| {
         let line = secrets
             .iter()
-            .fold(line, |line, secret| line.replace(secret, MASK));
+            .fold(line, |line, secret| line.replace(secret, SECRET_MASK));
         url_passwords(&line).fold(line.clone(), |line, password| {
-            line.replace(&format!(":{password}@"), &format!(":{MASK}@"))
+            line.replace(&format!(":{password}@"), &format!(":{SECRET_MASK}@"))
         })
     };
     lines.into_iter().map(redact).collect()
@@ -111,7 +112,10 @@ mod tests {
                 "redis://:***@cache amqp://u:***@mq/",
             ),
         ] {
-            assert_eq!(redacted(vec![line.into()], &secrets(&project)), [expected]);
+            assert_eq!(
+                redact_secrets(vec![line.into()], &collect_secrets(&project)),
+                [expected]
+            );
         }
     }
 }

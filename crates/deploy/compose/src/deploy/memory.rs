@@ -7,7 +7,7 @@ use super::changes::MemoryUsage;
 use crate::project::LocalContainer;
 
 /// Measures available memory and the use of each service. Does blocking I/O.
-pub(super) fn measure(containers: &[LocalContainer]) -> MemoryUsage {
+pub(super) fn measure_memory(containers: &[LocalContainer]) -> MemoryUsage {
     let host = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let mut memory = MemoryUsage {
         available: parse_kib_field(&host, "MemAvailable:"),

@@ -7,20 +7,20 @@
 
 use std::net::IpAddr;
 
-use discovery::docker::{compose::SERVICE, project::STAND_IN};
+use discovery::docker::{compose::SERVICE_LABEL, project::STAND_IN_LABEL};
 use docker::{Container, DockerClient, EngineError, Network};
 use ipnet::{IpNet, Ipv4Net};
 
 use super::{changes::SharedNetwork, record::ReleaseRecord, release::Release};
 use crate::engine::forwarder;
 
-pub(super) async fn find(
+pub(super) async fn find_shared_networks(
     docker: &DockerClient,
     release: &Release<'_>,
     record: &ReleaseRecord,
 ) -> Result<Vec<SharedNetwork>, EngineError> {
     let mut shared = Vec::new();
-    let mut running = docker.clone().list().await?.containers;
+    let mut running = docker.clone().list_containers().await?.containers;
     running.retain(Container::is_running);
     for (key, network) in &release.project.networks {
         let described = match docker.network(&network.name).await {
@@ -47,9 +47,9 @@ pub(super) async fn find(
             if neighbours.is_empty() {
                 continue;
             }
-            let forwarders = others
-                .iter()
-                .filter(|other| forwarder::owner(other) == Some((&release.project.name, service)));
+            let forwarders = others.iter().filter(|other| {
+                forwarder::forwarded_service(other) == Some((&release.project.name, service))
+            });
             shared.push(SharedNetwork {
                 service: service.to_owned(),
                 neighbours,
@@ -59,7 +59,8 @@ pub(super) async fn find(
                 subnets: subnets.clone(),
                 addresses,
                 was_down,
-                forwarders_max: spare_forwarders(&described, &others) + forwarders.clone().count(),
+                forwarders_max: forwarder_capacity(&described, &others)
+                    + forwarders.clone().count(),
                 forwarders: forwarders.clone().map(|one| one.id.clone()).collect(),
                 temporary_addresses: forwarders.flat_map(|one| one.addresses()).collect(),
             });
@@ -70,7 +71,7 @@ pub(super) async fn find(
 
 /// Returns how many more forwarders fit in a network. Together they may take half of its free
 /// addresses.
-fn spare_forwarders(network: &Network, members: &[&Container]) -> usize {
+fn forwarder_capacity(network: &Network, members: &[&Container]) -> usize {
     let ranges = network
         .pools()
         .filter_map(|pool| pool.range.as_ref().or(pool.subnet.as_ref())?.parse().ok());
@@ -80,7 +81,11 @@ fn spare_forwarders(network: &Network, members: &[&Container]) -> usize {
         .reduce(usize::saturating_add)
         .unwrap_or(usize::MAX)
         - 1;
-    let forwarders = members.iter().copied().filter_map(forwarder::owner).count();
+    let forwarders = members
+        .iter()
+        .copied()
+        .filter_map(forwarder::forwarded_service)
+        .count();
     let free = addresses.saturating_sub(members.len() - forwarders);
     (free / 2).saturating_sub(forwarders)
 }
@@ -136,15 +141,15 @@ fn has_been_down(release: &Release<'_>, record: &ReleaseRecord, service: &str) -
 
 fn may_cache_address(release: &Release<'_>, container: &Container, service: &str) -> bool {
     let label = |name| container.label(name);
-    if label(STAND_IN).is_some() || forwarder::owner(container).is_some() {
+    if label(STAND_IN_LABEL).is_some() || forwarder::forwarded_service(container).is_some() {
         return false;
     }
     if label("com.docker.compose.project") == Some(&release.project.name) {
         // Exclude an ingress (a stand-in with an owner): it is only called on its published ports.
-        let is_stand_in = release.owner(service).is_none()
+        let is_stand_in = release.owning_service(service).is_none()
             && release.containers(service).all(|old| old.is_stand_in);
         return (is_stand_in || release.has_direct_callers(service))
-            && label(SERVICE) != Some(service);
+            && label(SERVICE_LABEL) != Some(service);
     }
     // A reverse proxy that is configured through container settings notices address changes itself.
     !release.service(service).has_proxy_settings()

@@ -41,7 +41,7 @@ pub(crate) struct RequiredPorts {
 
 impl PortUse {
     /// Returns the ports required of the next release, given its declared and exposed ports.
-    pub(crate) fn required(&self, declared: &Ports, exposed: &Ports) -> RequiredPorts {
+    pub(crate) fn required_ports(&self, declared: &Ports, exposed: &Ports) -> RequiredPorts {
         let exposed = declared | exposed;
         if self.open.is_empty() {
             let one_of = if declared.is_empty() {
@@ -92,7 +92,7 @@ impl RequiredPorts {
     }
 
     /// Describes how `listeners` fail the requirement, or returns `None` if they meet it.
-    pub(crate) fn mismatch(&self, listeners: &[SocketAddr]) -> Option<String> {
+    pub(crate) fn describe_mismatch(&self, listeners: &[SocketAddr]) -> Option<String> {
         let open = reachable_ports(listeners);
         let missing = &self.all - &open;
         let (wanted, expectation) = if !missing.is_empty() {
@@ -176,8 +176,8 @@ mod tests {
         let new = release(new);
         let listeners: Vec<_> = new.open.iter().map(|port| ([0; 4], *port).into()).collect();
         release(old)
-            .required(&new.declared, &new.exposed)
-            .mismatch(&listeners)
+            .required_ports(&new.declared, &new.exposed)
+            .describe_mismatch(&listeners)
     }
 
     #[test]
@@ -230,9 +230,9 @@ mod tests {
             mismatch("80do", "80d 9o").unwrap(),
             "it listens on port 9, but the old container listened on port 80"
         );
-        let required = release("80do").required(&[80].into(), &Ports::new());
+        let required = release("80do").required_ports(&[80].into(), &Ports::new());
         let mismatch = required
-            .mismatch(&["127.0.0.1:80".parse().unwrap()])
+            .describe_mismatch(&["127.0.0.1:80".parse().unwrap()])
             .unwrap();
         assert!(
             mismatch.contains("127.0.0.1:80, which other containers"),

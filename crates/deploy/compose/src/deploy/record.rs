@@ -68,12 +68,12 @@ impl ReleaseRecord {
         body.portless = self
             .ports
             .keys()
-            .filter(|service| self.is_portless(service))
+            .filter(|service| self.listens_on_no_port(service))
             .cloned()
             .collect();
     }
 
-    pub(crate) fn is_portless(&self, service: &str) -> bool {
+    pub(crate) fn listens_on_no_port(&self, service: &str) -> bool {
         self.ports
             .get(service)
             .is_some_and(|ports| ports.open.is_empty() && ports.declared.is_empty())

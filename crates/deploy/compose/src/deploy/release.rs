@@ -4,13 +4,13 @@ use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use api_types::{Instance, Transport};
 use catalog::Protocol;
-use discovery::docker::project::STAND_IN;
+use discovery::docker::project::STAND_IN_LABEL;
 use docker::HealthState;
 use sys::text::{format_list, pluralize};
 
 use super::{
     ports::{self, Ports},
-    settings::GRACE_PERIOD,
+    settings::DEFAULT_STOP_GRACE_PERIOD,
 };
 use crate::{
     output::{self, StopFirst},
@@ -78,7 +78,7 @@ pub enum Strategy {
 }
 
 /// Lists the services of these containers, for use in a message.
-pub fn services_of(containers: &[LocalContainer]) -> String {
+pub fn format_service_names(containers: &[LocalContainer]) -> String {
     let services: BTreeSet<_> = containers
         .iter()
         .map(|container| container.service.as_str())
@@ -86,7 +86,7 @@ pub fn services_of(containers: &[LocalContainer]) -> String {
     format_list(services)
 }
 
-/// Like [`Release::subject`], for a step on these containers.
+/// Like [`Release::progress_label`], for a step on these containers.
 pub(super) fn progress_label_of(containers: &[LocalContainer]) -> String {
     let services = |are_stand_ins| {
         let own = containers
@@ -96,16 +96,16 @@ pub(super) fn progress_label_of(containers: &[LocalContainer]) -> String {
             own.map(|container| container.service.as_str()),
         ))
     };
-    subject(&services(false), services(true).len())
+    format_progress_label(&services(false), services(true).len())
 }
 
-fn subject(services: &[&str], stand_ins: usize) -> String {
+fn format_progress_label(services: &[&str], stand_ins: usize) -> String {
     let mut names = Vec::from_iter(services.iter().map(ToString::to_string));
-    names.extend((stand_ins > 0).then(|| pluralize(stand_ins, output::STAND_IN)));
+    names.extend((stand_ins > 0).then(|| pluralize(stand_ins, output::STAND_IN_NOUN)));
     names.join(", ")
 }
 
-pub(super) fn names_of(containers: &[LocalContainer]) -> String {
+pub(super) fn format_container_names(containers: &[LocalContainer]) -> String {
     format_list(containers.iter().map(|container| &container.name))
 }
 
@@ -115,7 +115,7 @@ impl<'a> Release<'a> {
         let (plan, all) = (self.plan, self.project.services.iter());
         let is_switched_on = move |name: &str| {
             let own = plan.project.services.get(name);
-            plan.is_here(name) && own.is_some_and(|own| own.is_switched_on)
+            plan.runs_here(name) && own.is_some_and(|own| own.is_switched_on)
                 || plan.placement.kept_tools.contains(name)
         };
         let active =
@@ -133,7 +133,7 @@ impl<'a> Release<'a> {
 
     /// Whether the service itself runs on this host, as opposed to a stand-in or lock container.
     pub fn is_local(&self, name: &str) -> bool {
-        self.service(name).label(STAND_IN).is_none()
+        self.service(name).label(STAND_IN_LABEL).is_none()
     }
 
     /// Whether a service is a user-defined job.
@@ -142,8 +142,10 @@ impl<'a> Release<'a> {
     }
 
     /// Returns the name of the helper service that acquires a job's lock before the job starts.
-    pub fn lock_of(&self, job: &str) -> Option<String> {
-        self.plan.takes_lock(job).then(|| self.plan.lock_name(job))
+    pub fn lock_service_of(&self, job: &str) -> Option<String> {
+        self.plan
+            .is_locked_job(job)
+            .then(|| self.plan.lock_name(job))
     }
 
     /// Whether the service's containers are announced to the cluster as instances.
@@ -189,9 +191,9 @@ impl<'a> Release<'a> {
     }
 
     /// Lists services for a progress line. Stand-ins are counted rather than named.
-    pub fn subject(&self, services: &[&str]) -> String {
+    pub fn progress_label(&self, services: &[&str]) -> String {
         let local = Vec::from_iter(services.iter().copied().filter(|name| self.is_local(name)));
-        subject(&local, services.len() - local.len())
+        format_progress_label(&local, services.len() - local.len())
     }
 
     /// Returns the services whose old containers stop before the new ones start in these steps.
@@ -201,17 +203,17 @@ impl<'a> Release<'a> {
             _ => &[],
         });
         replacements
-            .filter_map(|replacement| self.stop_first(replacement))
+            .filter_map(|replacement| self.stop_first_notice(replacement))
             .collect()
     }
 
-    pub(super) fn stop_first(&self, replacement: &Replacement<'_>) -> Option<StopFirst> {
+    pub(super) fn stop_first_notice(&self, replacement: &Replacement<'_>) -> Option<StopFirst> {
         let Strategy::StopFirst(reason) = replacement.strategy else {
             return None;
         };
         let (name, mut reason) = (replacement.services[0], reason.to_owned());
         if self.service(name).has_fixed_port() && self.plan.can_have_ingress(name) {
-            let setting = self.plan.advice().ingress_setting();
+            let setting = self.plan.fix_wording().ingress_setting();
             reason += &format!("; {setting} would keep its published ports open");
         }
         Some(StopFirst {
@@ -227,14 +229,14 @@ impl<'a> Release<'a> {
     }
 
     /// Returns the cluster-wide name of a service, even one that was removed from the project.
-    pub fn qualified(&self, name: &str) -> String {
+    pub fn qualified_name(&self, name: &str) -> String {
         self.plan.project.qualified_name(name)
     }
 
     /// How long the service's open calls may take to finish.
     pub fn grace_period(&self, name: &str) -> Duration {
         let service = self.project.services.get(name);
-        service.map_or(GRACE_PERIOD, ComposeService::grace_period)
+        service.map_or(DEFAULT_STOP_GRACE_PERIOD, ComposeService::grace_period)
     }
 
     /// The TCP ports that the Compose file declares for a service.
@@ -274,7 +276,7 @@ impl<'a> Release<'a> {
 
     /// Whether the user or the image defines a health check. A check label that sidecar's override
     /// file added does not count.
-    pub(super) fn has_own_check(&self, container: &LocalContainer) -> bool {
+    pub(super) fn has_user_health_check(&self, container: &LocalContainer) -> bool {
         let guesses = self.plan.placement.guesses.get(&container.service);
         let is_labelled =
             container.check_label.is_some() && !guesses.is_some_and(|guesses| guesses.is_worker);

@@ -10,13 +10,13 @@ use crate::project::{
 };
 
 /// Docker's default for `stop_grace_period`.
-pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub(super) const DEFAULT_STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Swarm's default for `update_config.monitor`.
 const DEFAULT_MONITOR_PERIOD: Duration = Duration::from_secs(5);
 
 impl ComposeService {
     /// Number of containers to replace at a time.
-    pub(super) fn parallelism(&self) -> usize {
+    pub(super) fn update_parallelism(&self) -> usize {
         match self.deploy.update_config.parallelism {
             0 => usize::MAX,
             number => number,
@@ -24,7 +24,7 @@ impl ComposeService {
     }
 
     /// Time for which a new container has to stay healthy.
-    pub(super) fn monitor(&self) -> Duration {
+    pub(super) fn monitor_period(&self) -> Duration {
         let monitor = self.deploy.update_config.monitor.as_deref();
         monitor
             .and_then(parse_duration)
@@ -34,7 +34,9 @@ impl ComposeService {
     /// How long the service's open calls may take to finish (`stop_grace_period`).
     pub(crate) fn grace_period(&self) -> Duration {
         let period = self.stop_grace_period.as_deref();
-        period.and_then(parse_duration).unwrap_or(GRACE_PERIOD)
+        period
+            .and_then(parse_duration)
+            .unwrap_or(DEFAULT_STOP_GRACE_PERIOD)
     }
 
     /// Returns the services in `depends_on` that must be healthy before this service starts.
@@ -46,7 +48,7 @@ impl ComposeService {
         healthy.map(|(name, _)| name.as_str())
     }
 
-    pub(super) fn order(&self) -> UpdateOrder {
+    pub(super) fn update_order(&self) -> UpdateOrder {
         self.deploy.update_config.order
     }
 

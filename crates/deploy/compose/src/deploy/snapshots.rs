@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use api_types::selection::short_id;
-use discovery::docker::project::SNAPSHOT;
+use discovery::docker::project::SNAPSHOT_LABEL;
 use docker::{ContainerInspect, DockerClient, EngineError, Filter};
 use problem::Error;
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Name prefix of snapshot images.
-const REPOSITORY: &str = "sidecar-previous";
+const SNAPSHOT_REPOSITORY: &str = "sidecar-previous";
 /// Repository of the tags that protect images from deletion. Each tag is a container ID.
 const IN_USE_REPOSITORY: &str = "sidecar-in-use";
 
@@ -39,14 +39,14 @@ pub struct Snapshot {
 /// Lists the snapshots of a project. They exist only during a replacement, or after one was killed.
 pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Snapshot>, Error> {
     let what = "cannot list the Docker images";
-    let (pattern, label) = (format!("{REPOSITORY}/*"), project_label(project));
+    let (pattern, label) = (format!("{SNAPSHOT_REPOSITORY}/*"), project_label(project));
     let filters = [Filter::Reference(&pattern), Filter::Label(&label)];
     let mut snapshots = Vec::new();
     for name in docker.image_names(&filters).await.context(what)? {
         let image = docker.image(&name).await.context(what)?;
         snapshots.extend(Snapshot::parse(
             &name,
-            image.label(SNAPSHOT).unwrap_or_default(),
+            image.label(SNAPSHOT_LABEL).unwrap_or_default(),
         ));
     }
     Ok(snapshots)
@@ -76,7 +76,7 @@ pub async fn pin_images(docker: &DockerClient, project: &str) -> Result<(), Erro
 /// projects, unless they have a snapshot.
 pub async fn unpin_images(docker: &DockerClient) -> Result<(), Error> {
     let what = "cannot untag the images of removed containers";
-    let pattern = format!("{REPOSITORY}/*");
+    let pattern = format!("{SNAPSHOT_REPOSITORY}/*");
     let names = docker
         .image_names(&[
             Filter::Reference(IN_USE_REPOSITORY),
@@ -88,8 +88,8 @@ pub async fn unpin_images(docker: &DockerClient) -> Result<(), Error> {
         if let Some((IN_USE_REPOSITORY, id)) = name.split_once(':')
             && !names
                 .iter()
-                .any(|other| other.starts_with(&format!("{REPOSITORY}/{id}")))
-            && let Err(EngineError::NotFound { .. }) = docker.describe(id).await
+                .any(|other| other.starts_with(&format!("{SNAPSHOT_REPOSITORY}/{id}")))
+            && let Err(EngineError::NotFound { .. }) = docker.inspect_full(id).await
         {
             docker.remove_image(name).await.context(what)?;
         }
@@ -116,10 +116,10 @@ impl Snapshot {
         // Keep the image tag, because the cluster shows it as the service's version.
         let tag = container.image_tag();
         let tag = if tag.is_empty() { "latest" } else { tag };
-        let repository = format!("{REPOSITORY}/{id}");
+        let repository = format!("{SNAPSHOT_REPOSITORY}/{id}");
         let snapshot = Self::parse(&format!("{repository}:{tag}"), &label)?;
         docker
-            .commit(id, &repository, tag, (SNAPSHOT, &label))
+            .commit(id, &repository, tag, (SNAPSHOT_LABEL, &label))
             .await?;
         Ok(snapshot)
     }
@@ -134,15 +134,17 @@ impl Snapshot {
     }
 
     /// See [`Engine::restore_snapshot`](super::effects::Engine::restore_snapshot).
-    pub(super) async fn create(
+    pub(super) async fn create_container(
         &self,
         docker: &DockerClient,
         returned: &mut BTreeMap<String, String>,
     ) -> Result<String, EngineError> {
         let (settings, further_networks) = self.create_request(returned);
-        let id = docker.create(&self.container.name, settings).await?;
+        let id = docker
+            .create_container(&self.container.name, settings)
+            .await?;
         for (network, endpoint) in further_networks {
-            docker.connect(&id, &network, &endpoint).await?;
+            docker.connect_to_network(&id, &network, &endpoint).await?;
         }
         returned.extend(
             self.description["Id"]
@@ -190,7 +192,7 @@ impl Snapshot {
         if !self.container.is_stand_in {
             settings["Image"] = json!(self.image);
         }
-        settings["Labels"][SNAPSHOT] = json!("");
+        settings["Labels"][SNAPSHOT_LABEL] = json!("");
         let mode = settings["HostConfig"]["NetworkMode"].as_str();
         let mode = mode.unwrap_or_default().to_owned();
         // Docker filled in these fields, but rejects them for a container that joins another's
@@ -226,9 +228,10 @@ mod tests {
 
     #[test]
     fn snapshots_of_released_versions_give_their_container() {
-        for (release, labels) in sys::release_fixtures::files("snapshot-labels.json") {
+        for (release, labels) in sys::release_fixtures::fixture_files("snapshot-labels.json") {
             let labels: Value = serde_json::from_str(&labels).unwrap();
-            let snapshot = Snapshot::parse("saved", labels[SNAPSHOT].as_str().unwrap()).unwrap();
+            let snapshot =
+                Snapshot::parse("saved", labels[SNAPSHOT_LABEL].as_str().unwrap()).unwrap();
             let (settings, _) = snapshot.create_request(&BTreeMap::new());
             assert_eq!(
                 [

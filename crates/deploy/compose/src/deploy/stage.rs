@@ -6,14 +6,19 @@ use crate::options::{Stage, StageKind};
 impl<'a> Release<'a> {
     /// Returns the local service that an entry of the override file belongs to: the entry itself,
     /// or the service behind an ingress.
-    pub fn owner(&self, name: &str) -> Option<&'a str> {
+    pub fn owning_service(&self, name: &str) -> Option<&'a str> {
         let mut here = self.plan.local.iter().chain(&self.plan.tools).copied();
         here.find(|owner| *owner == name || self.plan.ingress_name(owner) == name)
     }
 
     /// Keeps only those steps of a service that belong to the stage.
-    pub(super) fn restrict(&self, stage: &Stage, name: &'a str, steps: &mut Vec<Step<'a>>) {
-        let Some(owner) = self.owner(name) else {
+    pub(super) fn restrict_to_stage(
+        &self,
+        stage: &Stage,
+        name: &'a str,
+        steps: &mut Vec<Step<'a>>,
+    ) {
+        let Some(owner) = self.owning_service(name) else {
             // Keep a stand-in's steps in every stage: callers need it from the first stage on.
             return;
         };
@@ -35,7 +40,7 @@ impl<'a> Release<'a> {
 
     /// Keeps only those orphan removals that free something which a service of this stage needs.
     /// The last stage keeps all removals.
-    pub(super) fn restrict_orphans(
+    pub(super) fn restrict_orphan_steps(
         &self,
         stage: &Stage,
         steps: &[Step<'a>],

@@ -17,13 +17,13 @@ use super::{
 };
 use crate::{
     options::StageKind,
-    project::{FILES_LABEL, LocalContainer, mount::Persistence, sections::UpdateOrder},
+    project::{FILES_CHECKSUM_LABEL, LocalContainer, mount::Persistence, sections::UpdateOrder},
 };
 
 impl<'a> Release<'a> {
     /// Decides the steps. Adds the containers to `changes` that have to restart with a dependency.
-    pub fn steps(&self, changes: &mut Changes) -> Vec<Step<'a>> {
-        self.add_dependents(changes);
+    pub fn plan_steps(&self, changes: &mut Changes) -> Vec<Step<'a>> {
+        self.mark_dependents_outdated(changes);
         let mut actions = BTreeMap::new();
         // The override file defines each lock container as a job. It starts together with the
         // user's job that it guards.
@@ -60,18 +60,18 @@ impl<'a> Release<'a> {
             return [first, batches::order_steps(self, changes, actions), last].concat();
         };
         for (name, steps) in &mut actions {
-            self.restrict(stage, name, steps);
+            self.restrict_to_stage(stage, name, steps);
         }
         let mut steps = batches::order_steps(self, changes, actions);
         steps.retain(|step| stage.kind != StageKind::Start || !matches!(step, Step::Check(_)));
-        self.restrict_orphans(stage, &steps, &mut first, &mut last);
+        self.restrict_orphan_steps(stage, &steps, &mut first, &mut last);
         [first, steps, last].concat()
     }
 
     /// Marks more containers as outdated. These are dependents with `restart: true`, which Compose
     /// restarts with their dependency, and services that must be replaced together with an outdated
     /// one (see `with_companions`).
-    fn add_dependents(&self, changes: &mut Changes) {
+    fn mark_dependents_outdated(&self, changes: &mut Changes) {
         let is_changed = |name: &'a str, changes: &Changes| {
             self.containers(name)
                 .any(|container| changes.outdated.contains(&container.id))
@@ -117,7 +117,7 @@ impl<'a> Release<'a> {
                 && container.last_run >= self.last_change_of_home()
         };
         let mounts_files = self.is_local(job)
-            && self.service(job).label(FILES_LABEL).is_none()
+            && self.service(job).label(FILES_CHECKSUM_LABEL).is_none()
             && self
                 .service(job)
                 .volumes
@@ -129,7 +129,10 @@ impl<'a> Release<'a> {
     /// When any of the project's data last moved to another host. That data may have come from an
     /// older backup.
     fn last_change_of_home(&self) -> Option<Timestamp> {
-        let homes = self.plan.names().filter_map(|name| self.plan.home(name));
+        let homes = self
+            .plan
+            .service_names()
+            .filter_map(|name| self.plan.data_home(name));
         let changed = homes
             .filter(|home| !matches!(home.reason, HomeReason::FirstStart | HomeReason::Oldest));
         changed.filter_map(|home| home.since.parse().ok()).max()
@@ -158,7 +161,7 @@ impl<'a> Release<'a> {
             || !changes.record.predecessors(name).is_empty()
             || changes.record.pending_addresses.contains_key(name);
         if wanted > 0 && self.is_local(name) && is_replaced {
-            return vec![Step::Replace(vec![self.replacement(name, changes)])];
+            return vec![Step::Replace(vec![self.plan_replacement(name, changes)])];
         }
         let mut steps = Vec::new();
         if has_old || containers.count() > wanted {
@@ -185,7 +188,8 @@ impl<'a> Release<'a> {
     /// drained when this run began.
     fn is_passed_and_healthy(&self, container: &LocalContainer, changes: &Changes) -> bool {
         let name = &container.service;
-        let is_unchecked = changes.record.is_portless(name) && !self.has_own_check(container);
+        let is_unchecked =
+            changes.record.listens_on_no_port(name) && !self.has_user_health_check(container);
         let is_in_order =
             |instance: &Instance| instance.is_alive() || instance.is_draining() || is_unchecked;
         let is_instance = self.is_announced(name) && container.has_labels;
@@ -195,24 +199,27 @@ impl<'a> Release<'a> {
             && (!is_instance || self.instance(container).is_some_and(is_in_order))
     }
 
-    fn replacement(&self, name: &'a str, changes: &Changes) -> Replacement<'a> {
+    fn plan_replacement(&self, name: &'a str, changes: &Changes) -> Replacement<'a> {
         let services = self.with_companions(name, changes);
         let strategy = if self.changed_ingress(name, changes).is_some() {
             Strategy::StopFirst("its published ports move to another container")
         } else if services.len() > 1 {
             Strategy::StopFirst("other containers share its namespaces or volumes")
         } else {
-            self.own_strategy(name, changes)
+            self.choose_strategy(name, changes)
         };
         Replacement { services, strategy }
     }
 
-    fn own_strategy(&self, name: &str, changes: &Changes) -> Strategy {
+    fn choose_strategy(&self, name: &str, changes: &Changes) -> Strategy {
         let service = self.service(name);
         let old = self
             .containers(name)
             .filter(|container| container.is_up() && changes.outdated.contains(&container.id));
-        let reason = match (service.order(), service.start_first_blocker(old.count())) {
+        let reason = match (
+            service.update_order(),
+            service.start_first_blocker(old.count()),
+        ) {
             // Only Compose's own recreation passes an anonymous volume on to the new container.
             _ if self.is_stateful(name) && self.has_anonymous_volume(name) => "it is stateful",
             (UpdateOrder::StopFirst, _) => "its update_config has `order: stop-first`",
@@ -230,7 +237,7 @@ impl<'a> Release<'a> {
                 "it has no port, and may be a scheduler that must not run twice"
             }
             // The ingress label implies `order: start-first`.
-            _ if self.ingress(name).is_some() => return Strategy::StartFirst,
+            _ if self.ingress_of(name).is_some() => return Strategy::StartFirst,
             _ if changes.has_neighbours(name) => return Strategy::ViaTemporary,
             _ => return Strategy::StartFirst,
         };
@@ -250,7 +257,7 @@ impl<'a> Release<'a> {
 
     /// Returns the service's ingress: the stand-in container that publishes its ports, or did so
     /// before this deploy.
-    fn ingress(&self, name: &str) -> Option<&'a str> {
+    fn ingress_of(&self, name: &str) -> Option<&'a str> {
         let (ingress, _) = self
             .project
             .services
@@ -261,7 +268,7 @@ impl<'a> Release<'a> {
     /// Returns the service's ingress if it takes over the published ports, hands them back, or is
     /// itself outdated. The two are then rolled back together.
     fn changed_ingress(&self, name: &str, changes: &Changes) -> Option<&'a str> {
-        let ingress = self.ingress(name)?;
+        let ingress = self.ingress_of(name)?;
         let is_wanted = self.replicas(ingress) > 0;
         let takes_ports = is_wanted
             && self
@@ -283,7 +290,7 @@ impl<'a> Release<'a> {
             !services.contains(other)
                 && services
                     .iter()
-                    .any(|owner| self.project.joins(other, owner))
+                    .any(|owner| self.project.joins_namespaces_of(other, owner))
         }) {
             services.push(joiner);
         }
@@ -300,7 +307,7 @@ impl<'a> Release<'a> {
             if last.contains(&removal) {
                 continue;
             }
-            if self.needs_name_of(orphan)
+            if self.needs_container_name_of(orphan)
                 || orphan.has_fixed_endpoint()
                 || orphan.has_writable_mount
             {
@@ -311,14 +318,14 @@ impl<'a> Release<'a> {
         (first, last)
     }
 
-    pub(super) fn needs_name_of(&self, orphan: &LocalContainer) -> bool {
+    pub(super) fn needs_container_name_of(&self, orphan: &LocalContainer) -> bool {
         let mut services = self.project.services.values();
         services.any(|service| service.container_name.as_ref() == Some(&orphan.name))
     }
 
     /// The services that run here and on no other host, and that the new placement leaves out.
     pub fn abandoned_services(&self) -> Vec<&'a str> {
-        let (plan, names) = (self.plan, self.plan.names());
+        let (plan, names) = (self.plan, self.plan.service_names());
         let is_abandoned = |name: &&'a str| {
             plan.previous.services.contains(*name)
                 && !plan.local.contains(name)

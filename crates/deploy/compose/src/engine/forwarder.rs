@@ -6,12 +6,12 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use discovery::docker::project::FORWARDER;
+use discovery::docker::project::FORWARDER_LABEL;
 use docker::{Container, ContainerInspect, DockerClient, EngineError, Filter};
 use problem::Error;
 use serde_json::json;
 
-use super::{describe_all, image};
+use super::{image, inspect_containers};
 use crate::stand_in::FORWARDER_COMMAND;
 
 #[derive(Debug)]
@@ -36,11 +36,11 @@ impl Forwarder<'_> {
         command.extend(self.targets.iter().map(ToString::to_string));
         command.extend(self.ports.iter().map(ToString::to_string));
         let settings = json!({
-            "Image": image::FORWARDER_NAME,
+            "Image": image::FORWARDER_IMAGE,
             "Cmd": command,
             "StopSignal": "SIGKILL",
             "Labels": {
-                FORWARDER: format!("{project}/{}", self.service),
+                FORWARDER_LABEL: format!("{project}/{}", self.service),
                 "SidecarDiscover": "false",
                 "traefik.enable": "false",
             },
@@ -54,7 +54,7 @@ impl Forwarder<'_> {
         // A dot would make the name a domain in Docker's DNS.
         let address = self.address.to_string().replace(['.', ':'], "-");
         let id = docker
-            .create(&format!("sidecar-forwarder-{address}"), settings)
+            .create_container(&format!("sidecar-forwarder-{address}"), settings)
             .await?;
         if let Err(error) = docker.start(&id).await {
             // Docker usually removes it by itself.
@@ -66,8 +66,8 @@ impl Forwarder<'_> {
 }
 
 /// Returns the project and the service of a forwarder; `None` for any other container.
-pub(crate) fn owner(container: &Container) -> Option<(&str, &str)> {
-    parse_label(container.label(FORWARDER)?)
+pub(crate) fn forwarded_service(container: &Container) -> Option<(&str, &str)> {
+    parse_label(container.label(FORWARDER_LABEL)?)
 }
 
 fn parse_label(value: &str) -> Option<(&str, &str)> {
@@ -78,11 +78,11 @@ pub async fn list_for_project(
     docker: &DockerClient,
     project: &str,
 ) -> Result<Vec<ContainerInspect>, Error> {
-    let mut all = describe_all(docker, &[Filter::Label(FORWARDER)]).await?;
+    let mut all = inspect_containers(docker, &[Filter::Label(FORWARDER_LABEL)]).await?;
     all.retain(|container| {
         container
             .config
-            .label(FORWARDER)
+            .label(FORWARDER_LABEL)
             .and_then(parse_label)
             .is_some_and(|(own, _)| own == project)
     });

@@ -10,7 +10,7 @@ use docker::{DockerClient, EngineError, with_timeout};
 use problem::Error;
 
 use crate::{
-    compose_cli::process::{CommandLine, TIMEOUT, run},
+    compose_cli::process::{COMMAND_TIMEOUT, CommandLine, run},
     errors::{command_error, describe_engine_error},
 };
 
@@ -21,17 +21,17 @@ use crate::{
 /// A new image under an existing name would make Compose recreate the stand-ins. So an upgrade
 /// keeps the image, and a binary with new behaviour needs a new name. Version 0.4.0 uses
 /// `sidecar-stand-in:1`, and 0.5.0 uses this name without the number.
-pub const NAME: &str = "sidecar-stand-in-never-pull:made-by-sidecar-compose-2";
+pub const STAND_IN_IMAGE: &str = "sidecar-stand-in-never-pull:made-by-sidecar-compose-2";
 /// The image of forwarders. The stand-in image may contain an older binary without the forwarder
 /// command.
-pub(crate) const FORWARDER_NAME: &str = "sidecar-forwarder:1";
+pub(crate) const FORWARDER_IMAGE: &str = "sidecar-forwarder:1";
 /// Path of the sidecar binary in the stand-in and forwarder images.
 pub(crate) const BINARY_PATH: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
 /// Creates the stand-in image, unless it exists.
 pub async fn ensure_exists(docker: &DockerClient) -> Result<(), Error> {
-    ensure_exists_as(docker, NAME).await
+    ensure_exists_as(docker, STAND_IN_IMAGE).await
 }
 
 /// Creates an image with this name, unless it exists.
@@ -45,20 +45,24 @@ pub(crate) async fn ensure_exists_as(docker: &DockerClient, name: &str) -> Resul
     let fail = |cause: String| command_error(&format!("cannot create the image {name}"), &cause);
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let draft = format!("{name}-unfinished-{}", now.as_nanos());
-    let archive = archive(&draft).map_err(|error| fail(error.to_string()))?;
-    let import = docker.import(&draft, "ENV LD_LIBRARY_PATH=/lib", archive);
-    with_timeout(TIMEOUT, import)
+    let archive = build_image_archive(&draft).map_err(|error| fail(error.to_string()))?;
+    let import = docker.import_image(&draft, "ENV LD_LIBRARY_PATH=/lib", archive);
+    with_timeout(COMMAND_TIMEOUT, import)
         .await
         .map_err(|error| fail(describe_engine_error(&error)))?;
     // Only root could find Docker's file systems, so sync all of them. An unrelated one may hang,
     // so use a child process and ignore failure.
     let _ = run(&CommandLine::new(&["sync"]), &[]).await;
-    with_timeout(TIMEOUT, tag_draft(docker, &draft, name))
+    with_timeout(COMMAND_TIMEOUT, tag_draft_image(docker, &draft, name))
         .await
         .map_err(|error| fail(describe_engine_error(&error)))
 }
 
-async fn tag_draft(docker: &DockerClient, draft: &str, name: &str) -> Result<(), EngineError> {
+async fn tag_draft_image(
+    docker: &DockerClient,
+    draft: &str,
+    name: &str,
+) -> Result<(), EngineError> {
     // Another project's deploy may have created the image first, and may already run containers
     // from it.
     if docker.image(name).await.is_err() {
@@ -68,7 +72,7 @@ async fn tag_draft(docker: &DockerClient, draft: &str, name: &str) -> Result<(),
     docker.remove_image(draft).await
 }
 
-fn archive(draft: &str) -> io::Result<Vec<u8>> {
+fn build_image_archive(draft: &str) -> io::Result<Vec<u8>> {
     let mut archive = Vec::new();
     // Make the archive unique. Docker would reuse the files of an identical one, which a power
     // failure may have truncated.

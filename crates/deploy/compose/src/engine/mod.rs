@@ -10,34 +10,34 @@ pub mod volumes;
 use std::{net::SocketAddr, path::Path};
 
 use api_types::StandInDirectory;
-use discovery::docker::compose::{PROJECT, SERVICE};
+use discovery::docker::compose::{PROJECT_LABEL, SERVICE_LABEL};
 use docker::{Container, ContainerInspect, DockerClient, Filter, Volume};
 use net::container_sockets::ContainerProcess;
 use problem::{Error, Problem};
 
 pub use self::store::PlacementStore;
 use crate::{
-    compose_cli::process::TIMEOUT,
+    compose_cli::process::COMMAND_TIMEOUT,
     errors::Context as _,
     project::{ComposeService, LocalContainer, Project},
 };
 
 /// Leaves out the containers of `docker compose run`.
-const NO_ONE_OFF: Filter<'_> = Filter::Label(NOT_ONE_OFF_LABEL);
+const NOT_ONE_OFF_FILTER: Filter<'_> = Filter::Label(NOT_ONE_OFF_LABEL);
 const NOT_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff=False";
 
 /// Returns the client for all requests of one command.
-pub fn docker() -> DockerClient {
-    DockerClient::via_cli(TIMEOUT)
+pub fn docker_client() -> DockerClient {
+    DockerClient::via_cli(COMMAND_TIMEOUT)
 }
 
 /// Returns the `NAME=value` label that Compose puts on all resources of a project.
 pub fn project_label(project: &str) -> String {
-    format!("{PROJECT}={project}")
+    format!("{PROJECT_LABEL}={project}")
 }
 
 /// Lists the containers of all projects, with one request.
-pub async fn list_all(docker: &DockerClient) -> Result<Vec<Container>, Error> {
+pub async fn list_all_containers(docker: &DockerClient) -> Result<Vec<Container>, Error> {
     let listed = docker.list_labelled(NOT_ONE_OFF_LABEL).await;
     listed.context("cannot list the containers")
 }
@@ -46,7 +46,7 @@ pub async fn containers(
     docker: &DockerClient,
     project: &str,
 ) -> Result<Vec<LocalContainer>, Error> {
-    containers_with_label(docker, project, SERVICE).await
+    containers_with_label(docker, project, SERVICE_LABEL).await
 }
 
 /// Lists a project's containers that have `label`, given as `NAME` or `NAME=value`.
@@ -56,9 +56,13 @@ pub(crate) async fn containers_with_label(
     label: &str,
 ) -> Result<Vec<LocalContainer>, Error> {
     let of_project = project_label(project);
-    let described = describe_all(
+    let described = inspect_containers(
         docker,
-        &[Filter::Label(&of_project), Filter::Label(label), NO_ONE_OFF],
+        &[
+            Filter::Label(&of_project),
+            Filter::Label(label),
+            NOT_ONE_OFF_FILTER,
+        ],
     )
     .await?;
     let local = |container| LocalContainer::new(project, container);
@@ -70,18 +74,21 @@ pub(crate) async fn containers_with_mounts(
     docker: &DockerClient,
     paths: &[&str],
 ) -> Result<Vec<LocalContainer>, Error> {
-    let mut filters = vec![Filter::Running, NO_ONE_OFF];
+    let mut filters = vec![Filter::Running, NOT_ONE_OFF_FILTER];
     filters.extend(paths.iter().copied().map(Filter::MountAt));
-    let described = describe_all(docker, &filters).await?;
+    let described = inspect_containers(docker, &filters).await?;
     let local = |container| LocalContainer::new("", container);
     Ok(described.iter().map(local).collect())
 }
 
 /// Fails if `docker` connects to a different daemon than the one that the agent watches, given by
 /// `identity`.
-pub async fn require_engine(docker: &DockerClient, identity: &[String]) -> Result<(), Error> {
+pub async fn require_daemon_identity(
+    docker: &DockerClient,
+    identity: &[String],
+) -> Result<(), Error> {
     // If the daemon is unreachable, later requests report that.
-    let own = docker.info().await.unwrap_or_default().identity();
+    let own = docker.info().await.unwrap_or_default().identifying_values();
     if own
         .iter()
         .zip(identity)
@@ -106,24 +113,24 @@ pub async fn require_engine(docker: &DockerClient, identity: &[String]) -> Resul
 }
 
 /// Adds the subnets of the external networks in which a service has a fixed address.
-pub async fn describe_networks(docker: &DockerClient, project: &mut Project) {
-    for key in project.undescribed_networks() {
+pub async fn inspect_external_networks(docker: &DockerClient, project: &mut Project) {
+    for key in project.external_networks_with_static_addresses() {
         // Ignore a missing network; `docker compose up` reports it.
         if let Some(network) = project.networks.get_mut(&key)
             && let Ok(described) = docker.network(&network.name).await
         {
-            network.add_description(&described);
+            network.add_inspected_details(&described);
         }
     }
 }
 
 /// Returns the host path of the agent's stand-in directory, as the Docker daemon sees it.
-pub async fn host_path(
+pub async fn stand_in_directory_host_path(
     docker: &DockerClient,
     directory: &StandInDirectory,
 ) -> Result<String, Error> {
     let agent = match &directory.container {
-        Some(id) => describe_all(docker, &[Filter::Id(id)]).await?.pop(),
+        Some(id) => inspect_containers(docker, &[Filter::Id(id)]).await?.pop(),
         None => None,
     };
     // The agent's container is unknown to this Docker daemon. The daemon then runs inside that
@@ -156,11 +163,11 @@ pub async fn host_path(
     }
 }
 
-pub async fn describe_all(
+pub async fn inspect_containers(
     docker: &DockerClient,
     filters: &[Filter<'_>],
 ) -> Result<Vec<ContainerInspect>, Error> {
-    let described = docker.describe_all(filters).await;
+    let described = docker.inspect_matching(filters).await;
     described.context("cannot list the containers")
 }
 
@@ -173,12 +180,12 @@ pub async fn run_stop_hooks(
 ) {
     let service = service.filter(|_| container.is_up() && !container.is_stand_in);
     for hook in service.iter().flat_map(|service| &service.pre_stop) {
-        let _ = docker.exec(&container.id, &hook.exec()).await;
+        let _ = docker.exec(&container.id, &hook.to_exec()).await;
     }
 }
 
 /// The listening TCP sockets of a running container; `None` if this user cannot see them.
-pub fn listeners(container: &LocalContainer) -> Option<Vec<SocketAddr>> {
+pub fn listening_sockets(container: &LocalContainer) -> Option<Vec<SocketAddr>> {
     let process = ContainerProcess::find(&container.id, container.process.map(ContainerProcess))?;
     Some(process.sockets(&container.id)?.tcp)
 }

@@ -8,10 +8,10 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{compose_cli::process::TIMEOUT, engine::image, stand_in::PLACEHOLDER_COMMAND};
+use crate::{compose_cli::process::COMMAND_TIMEOUT, engine::image, stand_in::PLACEHOLDER_COMMAND};
 
 /// Maximum length of the line with the container's host name, which is its short ID.
-const ID_BYTES_MAX: u64 = 128;
+const HOSTNAME_LINE_BYTES_MAX: u64 = 128;
 
 #[derive(Debug)]
 pub struct Placeholder {
@@ -34,7 +34,7 @@ impl Placeholder {
             "--label=traefik.enable=false",
             "--network",
             network,
-            image::NAME,
+            image::STAND_IN_IMAGE,
             image::BINARY_PATH,
             PLACEHOLDER_COMMAND,
         ]);
@@ -44,7 +44,7 @@ impl Placeholder {
             let mut client = command.spawn()?;
             let mut line = String::new();
             if let Some(output) = &mut client.stdout {
-                let mut output = BufReader::new(output.take(ID_BYTES_MAX));
+                let mut output = BufReader::new(output.take(HOSTNAME_LINE_BYTES_MAX));
                 output.read_line(&mut line).await?;
             }
             let id = line.trim().to_owned();
@@ -54,15 +54,17 @@ impl Placeholder {
             }
             Ok(Self { id, client })
         };
-        match timeout(TIMEOUT, started).await {
+        match timeout(COMMAND_TIMEOUT, started).await {
             Ok(outcome) => outcome.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("the container did not start within {TIMEOUT:?}")),
+            Err(_) => Err(format!(
+                "the container did not start within {COMMAND_TIMEOUT:?}"
+            )),
         }
     }
 
     /// Stops the placeholder, and waits until Docker has removed it.
-    pub(crate) async fn end(mut self) {
+    pub(crate) async fn stop(mut self) {
         // `wait` closes stdin, so the container exits even if the wait fails.
-        let _ = timeout(TIMEOUT, self.client.wait()).await;
+        let _ = timeout(COMMAND_TIMEOUT, self.client.wait()).await;
     }
 }

@@ -7,8 +7,8 @@
 use std::{collections::BTreeSet, path::Path};
 
 use discovery::docker::placement::{
-    DataService, LABEL, Peer, PlacementBody, PlacementHeader, StoredPlacement, VERSION,
-    VOLUME_PREFIX,
+    DataService, PLACEMENT_FORMAT_VERSION, PLACEMENT_LABEL, Peer, PlacementBody, PlacementHeader,
+    StoredPlacement, VOLUME_PREFIX,
 };
 use docker::{DockerClient, Filter, with_timeout};
 use problem::Error;
@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::list_volumes;
 use crate::{
-    compose_cli::process::TIMEOUT,
+    compose_cli::process::COMMAND_TIMEOUT,
     errors::{Context as _, command_error},
     plan::{Placement, Plan, links::called_stand_in},
     project::{LocalContainer, MountSource, Project, SavedContainer},
@@ -33,7 +33,7 @@ pub struct PlacementStore {
 
 impl PlacementStore {
     pub async fn open(docker: &DockerClient, project: &str) -> Result<Self, Error> {
-        let mut described = list_volumes(docker, &[Filter::Label(LABEL)]).await?;
+        let mut described = list_volumes(docker, &[Filter::Label(PLACEMENT_LABEL)]).await?;
         described.retain(|volume| {
             StoredPlacement::from_volume(volume)
                 .is_some_and(|placement| placement.head.project == project)
@@ -41,7 +41,7 @@ impl PlacementStore {
         Ok(Self {
             docker: docker.clone(),
             volumes: described.iter().map(|volume| volume.name.clone()).collect(),
-            latest: StoredPlacement::latest(&described).remove(project),
+            latest: StoredPlacement::latest_by_project(&described).remove(project),
         })
     }
 
@@ -61,7 +61,7 @@ impl PlacementStore {
                 head.project
             );
             let cause = format!(
-                "expected format version {VERSION}, got {}; upgrade sidecar on the host, or run \
+                "expected format version {PLACEMENT_FORMAT_VERSION}, got {}; upgrade sidecar on the host, or run \
                  `sidecar compose --off` on it to start over",
                 head.version
             );
@@ -89,7 +89,7 @@ impl PlacementStore {
     }
 
     fn next_body(&self, plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
-        let mut body = body(plan, first_file);
+        let mut body = placement_body(plan, first_file);
         if let Some(earlier) = self.body() {
             body.releases = earlier.releases.clone();
             body.portless = &earlier.portless & &body.local;
@@ -141,14 +141,15 @@ impl PlacementStore {
         let project = project.to_owned();
         let name = format!("{VOLUME_PREFIX}{project}.{number}");
         let head = PlacementHeader {
-            version: VERSION,
+            version: PLACEMENT_FORMAT_VERSION,
             project,
             number,
         };
-        let label = StoredPlacement { head, body }.label();
+        let label = StoredPlacement { head, body }.to_label_value();
         with_timeout(
-            TIMEOUT,
-            self.docker.create_volume(&name, &[(LABEL, &label)]),
+            COMMAND_TIMEOUT,
+            self.docker
+                .create_volume(&name, &[(PLACEMENT_LABEL, &label)]),
         )
         .await
         .context("cannot create the Docker volume that records the host's services")?;
@@ -158,7 +159,7 @@ impl PlacementStore {
     /// Removes the volumes that existed when the store was opened.
     pub async fn clear(&self) -> Result<(), Error> {
         for volume in &self.volumes {
-            with_timeout(TIMEOUT, self.docker.remove_volume(volume))
+            with_timeout(COMMAND_TIMEOUT, self.docker.remove_volume(volume))
                 .await
                 .context(
                     "cannot remove the Docker volume that recorded the host's previous services",
@@ -168,7 +169,7 @@ impl PlacementStore {
     }
 }
 
-fn body(plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
+fn placement_body(plan: &Plan<'_>, first_file: &Path) -> PlacementBody {
     let owned = |name: &&str| (*name).to_owned();
     let kept = &plan.placement.kept_tools;
     let tools = plan.tools.iter().filter(|name| !kept.contains(**name));
@@ -292,11 +293,18 @@ mod tests {
     #[test]
     fn choices_of_released_versions_are_read_and_written() {
         let names = ["choice-labels.json", "up-choice-labels.json"];
-        for (release, text) in names.into_iter().flat_map(sys::release_fixtures::files) {
+        for (release, text) in names
+            .into_iter()
+            .flat_map(sys::release_fixtures::fixture_files)
+        {
             let labels: serde_json::Value = serde_json::from_str(&text).unwrap();
             let volume = serde_json::from_value(json!({ "Labels": labels })).unwrap();
             let stored = StoredPlacement::from_volume(&volume).unwrap();
-            assert_eq!(stored.label(), labels[LABEL], "{release}");
+            assert_eq!(
+                stored.to_label_value(),
+                labels[PLACEMENT_LABEL],
+                "{release}"
+            );
             sys::release_fixtures::assert_messages_survive::<Placement>([stored
                 .body
                 .unwrap()

@@ -8,8 +8,8 @@ use std::{
 
 use catalog::Timestamp;
 use discovery::docker::{
-    compose::{PROJECT, SERVICE},
-    project::STAND_IN,
+    compose::{PROJECT_LABEL, SERVICE_LABEL},
+    project::STAND_IN_LABEL,
 };
 use docker::{Container, DockerClient, EngineError, with_timeout};
 use problem::{Error, Problem};
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
-    compose_cli::process::TIMEOUT,
+    compose_cli::process::COMMAND_TIMEOUT,
     engine::{self, image},
     errors::describe_engine_error,
     plan::{self, Placement},
@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Path of a volume in the container through which it is read.
-const MOUNT: &str = "/volume";
+const SCAN_MOUNT_PATH: &str = "/volume";
 
 /// Fills in `project.scan`. Returns a warning for each unreadable volume, which is assumed to have
 /// data.
@@ -44,16 +44,16 @@ pub async fn scan_project(
         at: Some(SystemTime::now().into()),
         contents: Vec::new(),
         log_directories: log_directories(project, &records),
-        foreign_mounts: foreign_mounts(docker, project, chosen, containers).await,
+        foreign_mounts: mounts_of_other_projects(docker, project, chosen, containers).await,
         similar_containers: Vec::new(),
     };
     if !scan.foreign_mounts.is_empty() {
-        scan.similar_containers = similar_containers(docker, project).await;
+        scan.similar_containers = containers_of_similar_projects(docker, project).await;
     }
     let mut doubtful = Vec::new();
     for source in sources_to_scan(project, chosen, previous, &records) {
         match &source {
-            MountSource::Path(_) => scan_path(project, source, &records, &mut scan),
+            MountSource::Path(_) => scan_bind_source(project, source, &records, &mut scan),
             // Scanning a volume needs a temporary container, so skip volumes whose mounts do not
             // change.
             _ if is_source_unchanged(project, &source, containers) => {
@@ -89,7 +89,7 @@ pub(crate) fn sources_to_scan(
     let present = records.iter().filter(|record| !record.is_former);
     let next = present
         .clone()
-        .filter_map(|record| project.next_source(&record.service, record));
+        .filter_map(|record| project.next_mount_source(&record.service, record));
     let mut sources = Vec::new();
     for source in present
         .map(|record| record.source.clone())
@@ -111,7 +111,7 @@ fn log_directories(project: &Project, records: &[MountRecord]) -> Vec<MountSourc
             return false;
         };
         !record.is_former
-            && project.next_source(&record.service, record).as_ref() != Some(&record.source)
+            && project.next_mount_source(&record.service, record).as_ref() != Some(&record.source)
             && (is_named_for_logs(path) || is_named_for_logs(record.path.as_ref()))
             && has_only_logs(path)
     };
@@ -131,13 +131,13 @@ fn is_source_unchanged(
     let mut records = plan::mount_records(None, containers);
     records.retain(|record| record.source == *source);
     !records.is_empty()
-        && records
-            .iter()
-            .all(|record| project.next_source(&record.service, record).as_ref() == Some(source))
+        && records.iter().all(|record| {
+            project.next_mount_source(&record.service, record).as_ref() == Some(source)
+        })
 }
 
 /// The containers of other projects that may use a mount source which is new to a chosen service.
-async fn foreign_mounts(
+async fn mounts_of_other_projects(
     docker: &DockerClient,
     project: &Project,
     chosen: &BTreeSet<String>,
@@ -178,9 +178,11 @@ async fn foreign_mounts(
 
 /// Names the containers of projects that may be this project under an earlier name, because the two
 /// have most services in common.
-async fn similar_containers(docker: &DockerClient, project: &Project) -> Vec<String> {
-    let mut containers = engine::list_all(docker).await.unwrap_or_default();
-    containers.retain(|container| container.label(STAND_IN).is_none());
+async fn containers_of_similar_projects(docker: &DockerClient, project: &Project) -> Vec<String> {
+    let mut containers = engine::list_all_containers(docker)
+        .await
+        .unwrap_or_default();
+    containers.retain(|container| container.label(STAND_IN_LABEL).is_none());
     let services = project
         .services
         .iter()
@@ -189,8 +191,8 @@ async fn similar_containers(docker: &DockerClient, project: &Project) -> Vec<Str
     let is_similar = |container: &&Container| {
         let siblings = containers
             .iter()
-            .filter(|other| other.label(PROJECT) == container.label(PROJECT));
-        let theirs = BTreeSet::from_iter(siblings.filter_map(|other| other.label(SERVICE)));
+            .filter(|other| other.label(PROJECT_LABEL) == container.label(PROJECT_LABEL));
+        let theirs = BTreeSet::from_iter(siblings.filter_map(|other| other.label(SERVICE_LABEL)));
         2 * own.intersection(&theirs).count() > own.len().max(theirs.len())
     };
     containers
@@ -203,7 +205,7 @@ async fn similar_containers(docker: &DockerClient, project: &Project) -> Vec<Str
 /// Scans a bind mount's source. If a container wrote a file there that the service's next source
 /// lacks, the next source is recorded as empty, even if a checkout put other files in it. That
 /// result is added first, so it takes precedence over the next source's own scan.
-fn scan_path(
+fn scan_bind_source(
     project: &Project,
     source: MountSource,
     records: &[MountRecord],
@@ -224,7 +226,7 @@ fn scan_path(
     );
     for next in own
         .filter(|record| !record.is_former)
-        .filter_map(|record| project.next_source(&record.service, record))
+        .filter_map(|record| project.next_mount_source(&record.service, record))
     {
         if let (MountSource::Path(directory), Some(file)) = (&next, &written)
             && directory != path
@@ -252,7 +254,7 @@ async fn scan_volumes(
     }
     let mut has_image = false;
     for volume in &engine::list_volumes(docker, &[]).await? {
-        let (name, shows_use) = (&volume.name, volume.label(PROJECT) == Some(project));
+        let (name, shows_use) = (&volume.name, volume.label(PROJECT_LABEL) == Some(project));
         let source = match wanted.iter().find(|source| source.volume() == Some(name)) {
             Some(source) => source.clone(),
             None if shows_use && seeks_spares => MountSource::Volume(name.to_owned()),
@@ -317,12 +319,12 @@ pub(crate) async fn has_files_in(
         "ro"
     };
     let settings = json!({
-        "Image": image::NAME,
+        "Image": image::STAND_IN_IMAGE,
         "Cmd": [image::BINARY_PATH],
         "Labels": { "SidecarDiscover": "false" },
-        "HostConfig": { "NetworkMode": "none", "Binds": [format!("{}:{MOUNT}:{options}", source.name())] },
+        "HostConfig": { "NetworkMode": "none", "Binds": [format!("{}:{SCAN_MOUNT_PATH}:{options}", source.name())] },
     });
-    let path = PathBuf::from_iter(Path::new(MOUNT).join(path).components());
+    let path = PathBuf::from_iter(Path::new(SCAN_MOUNT_PATH).join(path).components());
     has_files_at(
         docker,
         settings,
@@ -334,7 +336,7 @@ pub(crate) async fn has_files_in(
 
 /// Whether a volume has files that a new one would lack. Docker fills a new volume with what the
 /// image has at `target`.
-pub async fn has_own_files(
+pub async fn has_files_beyond_image(
     docker: &DockerClient,
     volume: &str,
     image: Option<&str>,
@@ -367,12 +369,12 @@ async fn has_files_at(
     volumes: VolumeCleanup,
 ) -> Result<bool, String> {
     let cause = |error| describe_engine_error(&error);
-    let id = with_timeout(TIMEOUT, docker.create("", settings))
+    let id = with_timeout(COMMAND_TIMEOUT, docker.create_container("", settings))
         .await
         .map_err(cause)?;
     // Stop reading the archive at the first file.
     let copy = async {
-        let archive = match docker.archive(&id, path).await {
+        let archive = match docker.download_archive(&id, path).await {
             Err(EngineError::NotFound { .. }) => return Ok(false),
             archive => archive.map_err(cause)?,
         };
@@ -380,14 +382,15 @@ async fn has_files_at(
             .await
             .map_err(|error| error.to_string())
     };
-    let outcome = timeout(TIMEOUT, copy).await;
+    let outcome = timeout(COMMAND_TIMEOUT, copy).await;
     let removed = match volumes {
-        VolumeCleanup::Keep => with_timeout(TIMEOUT, docker.remove(&id)).await,
+        VolumeCleanup::Keep => with_timeout(COMMAND_TIMEOUT, docker.remove(&id)).await,
         VolumeCleanup::RemoveAnonymous => {
-            with_timeout(TIMEOUT, docker.remove_with_anonymous_volumes(&id)).await
+            with_timeout(COMMAND_TIMEOUT, docker.remove_with_anonymous_volumes(&id)).await
         }
     };
     removed.map_err(cause)?;
-    let outcome = outcome.map_err(|_| format!("`docker cp` timed out after {TIMEOUT:?}"))?;
+    let outcome =
+        outcome.map_err(|_| format!("`docker cp` timed out after {COMMAND_TIMEOUT:?}"))?;
     outcome.map_err(|error| format!("`docker cp` failed: {error}"))
 }

@@ -18,9 +18,9 @@ use super::tree::with_path;
 
 /// Git's mode of a symbolic link.
 pub const SYMLINK_MODE: u32 = 0o120_000;
-pub const EXECUTABLE: u32 = 0o100;
-/// Maximum size of a file that [`quick_id`] reads.
-pub const HASHED_BYTES_MAX: u64 = 4 << 20;
+pub const OWNER_EXECUTE_BIT: u32 = 0o100;
+/// Maximum size of a file that [`quick_content_id`] reads.
+pub const HASHED_FILE_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileContent {
@@ -108,9 +108,9 @@ pub(super) fn copy_owner(model: &Path, path: &Path) {
 
 /// Returns an ID for comparing a file between machines: its blob ID, or just its size if it is
 /// large. The ID is empty for a missing file, and `None` for an unreadable one.
-pub fn quick_id(path: &Path) -> Option<String> {
+pub fn quick_content_id(path: &Path) -> Option<String> {
     match path.metadata() {
-        Ok(file) if file.len() > HASHED_BYTES_MAX => Some(file.len().to_string()),
+        Ok(file) if file.len() > HASHED_FILE_BYTES_MAX => Some(file.len().to_string()),
         Ok(_) => Some(
             FileContent::from_path(&path.canonicalize().ok()?)
                 .ok()?

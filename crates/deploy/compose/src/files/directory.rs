@@ -27,7 +27,7 @@ use super::{
     tree::{STATE_DIRECTORY, with_path},
 };
 
-const FILE: StateFile = StateFile {
+const UPLOAD_RECORD_FILE: StateFile = StateFile {
     name: "sent.json",
     version: 1,
     bytes_max: 256 << 20,
@@ -99,7 +99,7 @@ pub(super) struct FileChange {
 impl UploadRecord {
     /// Returns all stored variables, including those that `sidecar.yaml` no longer lists.
     pub fn variables(&self) -> Environment {
-        self.history.values(&self.manifest.environment)
+        self.history.all_variables(&self.manifest.environment)
     }
 
     pub fn copy_state(&self, source: &str) -> Option<CopyState> {
@@ -174,9 +174,9 @@ impl ProjectDirectory {
     pub fn open(root: &Path) -> io::Result<Self> {
         let own = root.join(STATE_DIRECTORY);
         let parse = |bytes: &[u8]| Ok(json::decode(&String::from_utf8_lossy(bytes))?);
-        let record = FILE
+        let record = UPLOAD_RECORD_FILE
             .read(&own, parse)
-            .map_err(with_path(&own.join(FILE.name)))?;
+            .map_err(with_path(&own.join(UPLOAD_RECORD_FILE.name)))?;
         Ok(Self {
             root: root.to_owned(),
             record: record.unwrap_or_default(),
@@ -192,15 +192,27 @@ impl ProjectDirectory {
     }
 
     pub(super) fn last_saved(&self) -> Option<SystemTime> {
-        let file = self.root.join(STATE_DIRECTORY).join(FILE.name);
+        let file = self
+            .root
+            .join(STATE_DIRECTORY)
+            .join(UPLOAD_RECORD_FILE.name);
         file.metadata().ok()?.modified().ok()
     }
 
     /// Writes the record, and deletes stored contents that it no longer refers to.
     pub fn save(&self) -> io::Result<()> {
-        self.state_directory()?
-            .put(FILE.name, &mut &FILE.encode(&self.record)[..], 0o600)?;
-        for stored in self.contents().read_dir().into_iter().flatten().flatten() {
+        self.state_directory()?.write_file(
+            UPLOAD_RECORD_FILE.name,
+            &mut &UPLOAD_RECORD_FILE.encode(&self.record)[..],
+            0o600,
+        )?;
+        for stored in self
+            .contents_directory()
+            .read_dir()
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             let id = stored.file_name();
             let mut changes = self.record.changes.iter();
             if !changes.any(|change| change.involves_content(&id.to_string_lossy())) {
@@ -212,7 +224,7 @@ impl ProjectDirectory {
 
     /// Records that these services now run on this host, so the data that an unfinished move copied
     /// for them counts as their real data.
-    pub fn adopt_copies(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
+    pub fn mark_copies_in_use(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
         let UploadRecord {
             copies,
             copy_states,
@@ -249,17 +261,19 @@ impl ProjectDirectory {
             };
             due.push((change, wanted.as_ref()));
         }
-        self.apply(&due, &|_, content| self.contents().join(&content.id))?;
+        self.apply_file_changes(&due, &|_, content| {
+            self.contents_directory().join(&content.id)
+        })?;
         if event != DeployPhase::Success || due.is_empty() {
             return Ok(());
         }
         for change in &mut self.record.changes {
             change.services.retain(|name| !is_meant(name));
         }
-        self.forget_finished()
+        self.forget_finished_changes()
     }
 
-    pub(super) fn forget_finished(&mut self) -> io::Result<()> {
+    pub(super) fn forget_finished_changes(&mut self) -> io::Result<()> {
         self.record
             .changes
             .retain(|change| !change.services.is_empty());
@@ -268,7 +282,7 @@ impl ProjectDirectory {
 
     /// Writes or deletes files so that they have their wanted contents. `source` locates each
     /// content.
-    pub(super) fn apply(
+    pub(super) fn apply_file_changes(
         &self,
         due: &[(&FileChange, Option<&FileContent>)],
         source: &dyn Fn(&str, &FileContent) -> PathBuf,
@@ -292,7 +306,7 @@ impl ProjectDirectory {
                 self.database_use(&change.path, &self.record.manifest),
             ) {
                 (_, DatabaseUse::Written) | (None, DatabaseUse::Opened) => {}
-                (Some(wanted), _) => root.put(
+                (Some(wanted), _) => root.write_file(
                     &change.path,
                     &mut root::open(&source(&change.path, wanted))?,
                     wanted.mode,
@@ -308,7 +322,7 @@ impl ProjectDirectory {
             ))
         });
         for (directory, kept) in BTreeSet::from_iter(emptied) {
-            root.prune(directory, kept);
+            root.remove_empty_parents(directory, kept);
         }
         Ok(())
     }
@@ -330,10 +344,10 @@ impl ProjectDirectory {
         })
     }
 
-    pub(super) fn store(&self, content: &FileContent, source: &Path) -> io::Result<()> {
+    pub(super) fn store_content(&self, content: &FileContent, source: &Path) -> io::Result<()> {
         let path = format!("{CONTENTS_DIRECTORY}/{}", content.id);
         self.state_directory()?
-            .put(&path, &mut root::open(source)?, 0o600)
+            .write_file(&path, &mut root::open(source)?, 0o600)
     }
 
     /// Backs up a file under a name that includes its blob ID, so that no backup overwrites
@@ -341,23 +355,23 @@ impl ProjectDirectory {
     pub(super) fn back_up(&self, path: &str) -> io::Result<()> {
         let file = self.root.join(path);
         let id = content_of(&file)?.unwrap_or_default().id;
-        self.state_directory()?.put(
+        self.state_directory()?.write_file(
             &format!("{BACKUPS_DIRECTORY}/{path}.{id:.8}"),
             &mut root::open(&file)?,
             0o600,
         )
     }
 
-    fn contents(&self) -> PathBuf {
+    fn contents_directory(&self) -> PathBuf {
         self.root.join(STATE_DIRECTORY).join(CONTENTS_DIRECTORY)
     }
 
     fn state_directory(&self) -> io::Result<ConfinedDirectory> {
         let path = self.root.join(STATE_DIRECTORY);
         let own = ConfinedDirectory::new(path.clone(), BTreeSet::new());
-        if !path.join(FILE.name).exists() {
+        if !path.join(UPLOAD_RECORD_FILE.name).exists() {
             content::make_private_directory(&path)?;
-            own.put(".gitignore", &mut &b"*\n"[..], 0o644)?;
+            own.write_file(".gitignore", &mut &b"*\n"[..], 0o644)?;
         }
         Ok(own)
     }

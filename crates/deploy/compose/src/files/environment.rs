@@ -42,7 +42,7 @@ impl Environment {
     }
 
     /// The names of the variables without a value.
-    pub fn unset(&self) -> impl Iterator<Item = &String> {
+    pub fn unset_names(&self) -> impl Iterator<Item = &String> {
         self.0.keys().filter(|name| self.get(name).is_none())
     }
 
@@ -51,7 +51,7 @@ impl Environment {
     }
 
     /// A hash of each value, by which hosts can be compared without sending secrets back.
-    pub fn digests(&self) -> BTreeMap<String, u64> {
+    pub fn value_hashes(&self) -> BTreeMap<String, u64> {
         let digests = self
             .values()
             .map(|(name, value)| (name.clone(), sys::fnv1a(value.bytes())));
@@ -59,7 +59,7 @@ impl Environment {
     }
 
     /// Gives the unset variables their stored values.
-    pub(super) fn fill_from(&mut self, stored: &Self) {
+    pub(super) fn fill_unset_from(&mut self, stored: &Self) {
         for (name, value) in self.0.iter_mut().filter(|(_, value)| value.is_none()) {
             *value = stored.0.get(name).cloned().flatten();
         }

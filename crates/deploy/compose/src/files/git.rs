@@ -11,11 +11,11 @@ use deploy_state::DIRTY_SUFFIX;
 use sys::subprocess::program_output::run_blocking;
 
 const SUBMODULE_MODE: &str = " 160000 ";
-const LFS_POINTER: &[u8] = b"version https://git-lfs.";
-const LFS_POINTER_BYTES: std::ops::Range<u64> = 120..150;
+const LFS_POINTER_PREFIX: &[u8] = b"version https://git-lfs.";
+const LFS_POINTER_SIZE_RANGE: std::ops::Range<u64> = 120..150;
 
 /// Fixed length of an abbreviated commit hash. Git's own abbreviation differs between clones.
-const COMMIT_DIGITS: usize = 8;
+const SHORT_COMMIT_LENGTH: usize = 8;
 
 /// Git sets these for its hooks. They would make it list the files of another directory or
 /// repository.
@@ -27,9 +27,9 @@ const REPOSITORY_VARIABLES: [&str; 5] = [
     "GIT_WORK_TREE",
 ];
 /// The group `nogroup`.
-const NO_GROUP: u32 = 65_534;
+const NOGROUP_GID: u32 = 65_534;
 
-fn git(directory: &Path) -> Command {
+fn git_command(directory: &Path) -> Command {
     let mut git = Command::new("git");
     // Otherwise a partial clone would fetch each unknown object from its remote.
     git.current_dir(directory).env("GIT_NO_LAZY_FETCH", "1");
@@ -65,11 +65,15 @@ fn has_own_repository(directory: &Path) -> bool {
 /// rejects a repository of any other user. For that check to work, Git must not see `SUDO_UID` or
 /// the exceptions in the system config.
 fn run_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
-    let mut git = git(directory);
+    let mut git = git_command(directory);
     if rustix::process::geteuid().is_root() {
         let owner = directory.metadata().ok()?;
         let is_root_group = owner.gid() == 0 && owner.uid() != 0;
-        git.gid(if is_root_group { NO_GROUP } else { owner.gid() });
+        git.gid(if is_root_group {
+            NOGROUP_GID
+        } else {
+            owner.gid()
+        });
         git.uid(owner.uid()).env_clear();
         git.env("PATH", env::var_os("PATH")?)
             .env("GIT_CONFIG_NOSYSTEM", "1");
@@ -81,7 +85,7 @@ fn run_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
 
 /// Returns the commit of the checkout that contains a directory, with `-dirty` if tracked files
 /// have changes. Does blocking I/O.
-pub fn commit(directory: &Path) -> Option<String> {
+pub fn current_commit(directory: &Path) -> Option<String> {
     // The parent of a bare file name is empty.
     let directory = &Path::new(".").join(directory);
     let head = run_as_owner(directory, &["rev-parse", "--verify", "HEAD"])?;
@@ -90,14 +94,14 @@ pub fn commit(directory: &Path) -> Option<String> {
         &["status", "--porcelain", "--untracked-files=no"],
     )?;
     let mark = if changes.is_empty() { "" } else { DIRTY_SUFFIX };
-    Some(format!("{}{mark}", head.get(..COMMIT_DIGITS)?))
+    Some(format!("{}{mark}", head.get(..SHORT_COMMIT_LENGTH)?))
 }
 
 /// Whether the checked-out commit is a proper ancestor of `commit`, which a host has reported.
 pub fn is_behind(directory: &Path, commit: &str) -> bool {
     let is_ancestor = |pair: [&str; 2]| {
         run_blocking(
-            git(directory)
+            git_command(directory)
                 .args(["merge-base", "--is-ancestor", "--"])
                 .args(pair),
             "",
@@ -108,7 +112,11 @@ pub fn is_behind(directory: &Path, commit: &str) -> bool {
 }
 
 fn ls_files(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
-    let listed = run_blocking(git(directory).args(["ls-files", "-z"]).args(flags), "")?.stdout;
+    let listed = run_blocking(
+        git_command(directory).args(["ls-files", "-z"]).args(flags),
+        "",
+    )?
+    .stdout;
     let listed = String::from_utf8(listed)
         .map_err(|_| io::Error::other("the name of a file in the repository is not UTF-8"))?;
     Ok(listed.split_terminator('\0').map(str::to_owned).collect())
@@ -116,7 +124,7 @@ fn ls_files(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
 
 /// Lists the tracked files; none outside a repository. Inside one, a Git failure is an error, since
 /// ignored files would otherwise be uploaded.
-pub fn tracked(directory: &Path) -> io::Result<Vec<String>> {
+pub fn tracked_files(directory: &Path) -> io::Result<Vec<String>> {
     if !is_in_repository(directory) {
         return Ok(Vec::new());
     }
@@ -132,8 +140,8 @@ pub fn missing_from_clone(directory: &Path) -> io::Result<Vec<String>> {
         let is_left_out = match path.symlink_metadata() {
             _ if head.contains(SUBMODULE_MODE) => !path.join(".git").exists(),
             Ok(file) => {
-                LFS_POINTER_BYTES.contains(&file.len())
-                    && std::fs::read(&path).is_ok_and(|bytes| bytes.starts_with(LFS_POINTER))
+                LFS_POINTER_SIZE_RANGE.contains(&file.len())
+                    && std::fs::read(&path).is_ok_and(|bytes| bytes.starts_with(LFS_POINTER_PREFIX))
             }
             Err(_) => head.starts_with('S'),
         };
@@ -160,18 +168,21 @@ pub fn nested_repositories(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 /// The files that are neither tracked nor ignored.
-pub fn untracked(directory: &Path) -> io::Result<Vec<String>> {
+pub fn untracked_files(directory: &Path) -> io::Result<Vec<String>> {
     ls_files(directory, &["--others", "--exclude-standard"])
 }
 
 /// Lists the ignored files. A fully ignored directory is listed instead of its contents.
-pub fn ignored(directory: &Path) -> io::Result<Vec<String>> {
+pub fn ignored_files(directory: &Path) -> io::Result<Vec<String>> {
     list_untracked(directory, &["--ignored", "--exclude-standard"])
 }
 
-/// Like [`ignored`], but lists the untracked files that `ignore_file` in `directory` does not
+/// Like [`ignored_files`], but lists the untracked files that `ignore_file` in `directory` does not
 /// match.
-pub fn untracked_unless(directory: &Path, ignore_file: &Path) -> io::Result<Vec<String>> {
+pub fn untracked_files_not_ignored_by(
+    directory: &Path,
+    ignore_file: &Path,
+) -> io::Result<Vec<String>> {
     // Patterns passed as arguments would be relative to the repository root, so name the ignore
     // file instead.
     let name = ignore_file.file_name().unwrap_or_default().display();
@@ -194,7 +205,7 @@ fn list_untracked(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
 
 /// The tracked files at or below a path in a host's own clone; `None` without a repository that Git
 /// can read.
-pub fn tracked_at(directory: &Path, path: &str) -> Option<Vec<String>> {
+pub fn tracked_files_at(directory: &Path, path: &str) -> Option<Vec<String>> {
     let listed = run_as_owner(directory, &["ls-files", "-z", "--", path])?;
     Some(listed.split_terminator('\0').map(str::to_owned).collect())
 }
@@ -204,7 +215,7 @@ pub fn has_object(directory: &Path, id: &str) -> bool {
     let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     is_id
         && is_in_repository(directory)
-        && run_blocking(git(directory).args(["cat-file", "-e", id]), "").is_ok()
+        && run_blocking(git_command(directory).args(["cat-file", "-e", id]), "").is_ok()
 }
 
 pub fn is_in_repository(directory: &Path) -> bool {
@@ -226,7 +237,7 @@ mod tests {
         if rustix::process::geteuid().is_root() {
             std::os::unix::fs::chown(path, Some(1234), None).unwrap();
         }
-        assert_eq!(commit(path), None);
+        assert_eq!(current_commit(path), None);
         fs::write(path.join("code"), "1").unwrap();
         for line in [
             "init",
@@ -237,10 +248,10 @@ mod tests {
         }
         run_as_owner(path, &["config", "filter.spy.clean", "id -u > user; cat"]).unwrap();
         fs::write(path.join(".gitattributes"), "code filter=spy").unwrap();
-        let head = commit(path).unwrap();
-        assert_eq!(head.len(), COMMIT_DIGITS);
+        let head = current_commit(path).unwrap();
+        assert_eq!(head.len(), SHORT_COMMIT_LENGTH);
         fs::write(path.join("code"), "2").unwrap();
-        assert_eq!(commit(path), Some(head + "-dirty"));
+        assert_eq!(current_commit(path), Some(head + "-dirty"));
         assert_ne!(fs::read_to_string(path.join("user")).unwrap(), "0\n");
     }
 }

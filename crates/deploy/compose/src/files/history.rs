@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::environment::Environment;
 
 /// Number of successful deploys that a host remembers.
-const DEPLOYS_MAX: usize = 50;
+const PAST_DEPLOYS_MAX: usize = 50;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -45,7 +45,7 @@ pub struct PastDeploy {
 impl History {
     /// Returns all stored variables: the `listed` ones (those in `sidecar.yaml`) and the unlisted
     /// ones.
-    pub(super) fn values(&self, listed: &Environment) -> Environment {
+    pub(super) fn all_variables(&self, listed: &Environment) -> Environment {
         let all = self.unlisted.values().chain(listed.values());
         Environment(
             all.map(|(name, value)| (name.clone(), Some(value.clone())))
@@ -54,13 +54,13 @@ impl History {
     }
 
     /// Stores the `new` values: in `listed` if it has the variable, and in `unlisted` otherwise.
-    pub(super) fn store(
+    pub(super) fn store_variables(
         &mut self,
         listed: &mut Environment,
         new: &Environment,
         commit: Option<&String>,
     ) {
-        let old = self.values(listed);
+        let old = self.all_variables(listed);
         for (name, value) in new
             .values()
             .filter(|(name, value)| old.get(name) != Some(value))
@@ -79,19 +79,19 @@ impl History {
 
     /// Keeps the values of variables that the `next` release no longer lists, in case of a
     /// rollback.
-    pub(super) fn retain_unlisted(&mut self, listed: &Environment, next: &Environment) {
-        self.unlisted = self.values(listed);
+    pub(super) fn retain_unlisted_variables(&mut self, listed: &Environment, next: &Environment) {
+        self.unlisted = self.all_variables(listed);
         self.unlisted.0.retain(|name, _| !next.0.contains_key(name));
     }
 
-    pub fn forget_unlisted(&mut self) {
+    pub fn forget_unlisted_variables(&mut self) {
         for name in std::mem::take(&mut self.unlisted).0.keys() {
             self.commits.remove(name);
         }
     }
 
     /// Appends a deploy, replacing the last one if it is a repeat.
-    pub fn add(&mut self, deploy: PastDeploy) {
+    pub fn add_deploy(&mut self, deploy: PastDeploy) {
         self.deploys.pop_if(|last| {
             PastDeploy {
                 number: deploy.number,
@@ -100,7 +100,7 @@ impl History {
         });
         self.deploys.push(deploy);
         self.deploys
-            .drain(..self.deploys.len().saturating_sub(DEPLOYS_MAX));
+            .drain(..self.deploys.len().saturating_sub(PAST_DEPLOYS_MAX));
     }
 }
 
@@ -112,13 +112,13 @@ mod tests {
     fn only_different_deploys_push_out_the_oldest() {
         let mut history = History::default();
         for number in 0..120 {
-            history.add(PastDeploy {
+            history.add_deploy(PastDeploy {
                 number,
                 commit: Some((number / 2).to_string()),
                 ..PastDeploy::default()
             });
         }
-        assert_eq!(history.deploys.len(), DEPLOYS_MAX);
+        assert_eq!(history.deploys.len(), PAST_DEPLOYS_MAX);
         assert_eq!(history.deploys[0].commit.as_deref(), Some("10"));
     }
 }

@@ -9,7 +9,7 @@ use super::{
     content::{FileContent, SYMLINK_MODE},
     environment::Environment,
     mount::ProjectMount,
-    tree::{is_placeholder, is_within, parents, relative_path},
+    tree::{is_placeholder, is_within, parent_directories, relative_path},
 };
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ pub(super) struct LinkedEntry {
 
 impl Manifest {
     pub fn entry(&self, path: &str) -> Option<&ManifestEntry> {
-        Some(&self.entries[self.position(path).ok()?])
+        Some(&self.entries[self.entry_index(path).ok()?])
     }
 
     /// A short checksum of the files, labels and variables. It is too short to reveal a secret.
@@ -93,7 +93,7 @@ impl Manifest {
         format!("{:06x}", sys::fnv1a(all) >> 40)
     }
 
-    pub(super) fn position(&self, path: &str) -> Result<usize, usize> {
+    pub(super) fn entry_index(&self, path: &str) -> Result<usize, usize> {
         self.entries
             .binary_search_by(|entry| entry.path.as_str().cmp(path))
     }
@@ -122,7 +122,7 @@ impl Manifest {
         let linked = self
             .entries
             .iter()
-            .filter(|entry| parents(&entry.path).any(is_link));
+            .filter(|entry| parent_directories(&entry.path).any(is_link));
         let linked: Vec<_> = linked
             .map(|entry| LinkedEntry {
                 offered: entry.clone(),
@@ -134,7 +134,7 @@ impl Manifest {
             let Some(path) = real_path.clone() else {
                 continue;
             };
-            match self.position(&path) {
+            match self.entry_index(&path) {
                 Ok(position) => self.entries[position].is_setting |= offered.is_setting,
                 Err(position) => self.entries.insert(
                     position,
@@ -164,7 +164,7 @@ impl Manifest {
     }
 
     /// Adds a mount for the real path of each mount that goes through a symlink.
-    pub fn follow_links(&self, mounts: &mut Vec<ProjectMount>) {
+    pub fn add_resolved_mounts(&self, mounts: &mut Vec<ProjectMount>) {
         let behind = |mount: &ProjectMount| {
             Some(ProjectMount {
                 path: self.resolve_link(&mount.path)?,

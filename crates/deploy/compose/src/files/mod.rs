@@ -36,7 +36,7 @@ pub use self::{
     manifest::{Label, Link, Manifest, ManifestEntry},
     mount::ProjectMount,
     parent::ParentDirectory,
-    root::perform,
+    root::perform_operation,
     rule::Conflict,
     scratch::ScratchDirectory,
     tree::{STATE_DIRECTORY, relative_path, with_path},

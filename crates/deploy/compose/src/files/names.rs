@@ -2,14 +2,14 @@
 //! Compose.
 
 /// Files that Compose reads by default: the first that exists of each list.
-pub const MAIN_NAMES: [&str; 4] = [
+pub const DEFAULT_COMPOSE_FILE_NAMES: [&str; 4] = [
     "compose.yaml",
     "compose.yml",
     "docker-compose.yml",
     "docker-compose.yaml",
 ];
 
-pub const OVERRIDE_NAMES: [&str; 4] = [
+pub const DEFAULT_OVERRIDE_FILE_NAMES: [&str; 4] = [
     "compose.override.yml",
     "compose.override.yaml",
     "docker-compose.override.yml",

@@ -20,7 +20,7 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 use sys::{
-    files::draft::Draft,
+    files::draft::DraftFile,
     json,
     subprocess::program_output::{failure_message, run_blocking},
 };
@@ -49,9 +49,9 @@ impl FileOperation {
         // complete content from content cut short by a killed session.
         let name = format!(".sidecar-up-{}", std::process::id());
         let path = env::temp_dir().join(name);
-        let mut spool = Draft::create(path.clone(), 0o600).map_err(with_path(&path))?;
+        let mut spool = DraftFile::create(path.clone(), 0o600).map_err(with_path(&path))?;
         spool.copy_from(input).map_err(with_path(&path))?;
-        let mut sudo = as_root()?;
+        let mut sudo = sudo_self_command()?;
         sudo.args(["session", &json::encode_text(self)]);
         let output = sudo
             .stdin(File::open(&path).map_err(with_path(&path))?)
@@ -68,7 +68,7 @@ pub(super) fn can_sudo() -> bool {
 }
 
 pub fn try_sudo() -> io::Result<()> {
-    run_blocking(as_root()?.arg("--version"), "").map(drop)
+    run_blocking(sudo_self_command()?.arg("--version"), "").map(drop)
 }
 
 /// Whether this user cannot give a new file the owner and group of an existing one.
@@ -89,7 +89,7 @@ pub fn is_write_denied(path: &Path) -> bool {
 }
 
 /// Returns a command that runs the current binary as root.
-pub fn as_root() -> io::Result<Command> {
+pub fn sudo_self_command() -> io::Result<Command> {
     let program = env::current_exe()?;
     if geteuid().is_root() {
         return Ok(Command::new(program));

@@ -15,19 +15,19 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use sys::{files::draft::Draft, json};
+use sys::{files::draft::DraftFile, json};
 
 use super::{
     content::{self, FileContent, SYMLINK_MODE, copy_owner, is_not_found, make_directory},
     privileged::{FileOperation, can_sudo, has_foreign_owner, is_write_denied},
-    tree::{parents, walk, with_path},
+    tree::{parent_directories, walk, with_path},
 };
 
 /// Temporary name of a file while it is being written.
-pub(super) const TEMPORARY_NAME: &str = ".sidecar-up-draft";
+pub(super) const TEMPORARY_FILE_NAME: &str = ".sidecar-up-draft";
 
 /// Maximum size of a file that root reads for the login user.
-const READ_BYTES_MAX: u64 = 256 << 20;
+const SUDO_READ_BYTES_MAX: u64 = 256 << 20;
 
 /// A directory to which file operations are confined.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl ConfinedDirectory {
                 "invalid path {path:?}, expected one inside the project directory"
             )));
         }
-        let is_redirected = parents(path).any(|parent| {
+        let is_redirected = parent_directories(path).any(|parent| {
             self.managed.contains(parent) && self.directory.join(parent).is_symlink()
         });
         Ok((!is_redirected).then(|| self.directory.join(path)))
@@ -61,7 +61,12 @@ impl ConfinedDirectory {
             .map_or(Ok(None), |file| content_of(&file))
     }
 
-    pub(super) fn put(&self, path: &str, source: &mut dyn Read, mode: u32) -> io::Result<()> {
+    pub(super) fn write_file(
+        &self,
+        path: &str,
+        source: &mut dyn Read,
+        mode: u32,
+    ) -> io::Result<()> {
         let file = self.resolve(path)?.ok_or_else(|| {
             io::Error::other(format!(
                 "cannot write {path}: one of its parent directories is a symbolic link of the \
@@ -78,8 +83,8 @@ impl ConfinedDirectory {
     }
 
     /// Removes the directory `path` and its parents, as long as they are empty and below `kept`.
-    pub(super) fn prune(&self, path: &str, kept: &str) {
-        for parent in Vec::from_iter(parents(path).chain([path]))
+    pub(super) fn remove_empty_parents(&self, path: &str, kept: &str) {
+        for parent in Vec::from_iter(parent_directories(path).chain([path]))
             .into_iter()
             .rev()
         {
@@ -102,11 +107,11 @@ impl ConfinedDirectory {
 }
 
 /// Carries out an operation with the privileges of this process.
-pub fn perform(operation: &FileOperation, input: &mut dyn Read) -> io::Result<()> {
+pub fn perform_operation(operation: &FileOperation, input: &mut dyn Read) -> io::Result<()> {
     match operation {
         FileOperation::Read(path) => {
-            let mut file = content::open(path)?.take(READ_BYTES_MAX);
-            if io::copy(&mut file, &mut io::stdout())? == READ_BYTES_MAX {
+            let mut file = content::open(path)?.take(SUDO_READ_BYTES_MAX);
+            if io::copy(&mut file, &mut io::stdout())? == SUDO_READ_BYTES_MAX {
                 return Err(with_path(path)(io::ErrorKind::FileTooLarge.into()));
             }
             io::stdout().flush()
@@ -118,7 +123,7 @@ pub fn perform(operation: &FileOperation, input: &mut dyn Read) -> io::Result<()
                 json::encode_text(&FileContent::from_path(path)?)
             )
         }
-        FileOperation::Put { path, mode } => put(path, input, *mode),
+        FileOperation::Put { path, mode } => write_atomically(path, input, *mode),
         FileOperation::Remove(path) => remove(path),
         FileOperation::RemoveEmptyDirectory(path) => fs::remove_dir(path).map_err(with_path(path)),
     }
@@ -134,7 +139,7 @@ fn perform_or_sudo(operation: &FileOperation, input: &mut dyn Read) -> io::Resul
     };
     match needs_root && can_sudo() {
         true => operation.run_as_root(input).map(drop),
-        false => perform(operation, input),
+        false => perform_operation(operation, input),
     }
 }
 
@@ -167,8 +172,8 @@ pub(super) fn content_of(path: &Path) -> io::Result<Option<FileContent>> {
 
 /// Replaces a file atomically, so that a container which mounts it keeps the old version. The file
 /// keeps its owner. A new file gets its directory's owner, even under `sudo`.
-fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
-    let draft = path.with_file_name(TEMPORARY_NAME);
+fn write_atomically(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
+    let draft = path.with_file_name(TEMPORARY_FILE_NAME);
     let write = || {
         let directory = path.parent().unwrap_or(path);
         make_directory(directory)?;
@@ -184,7 +189,7 @@ fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
             copy_owner(owner, &draft);
             return fs::rename(&draft, path);
         }
-        let mut draft = Draft::create(draft, 0o600)?;
+        let mut draft = DraftFile::create(draft, 0o600)?;
         draft.copy_from(source)?;
         draft.set_permissions(Permissions::from_mode(mode))?;
         copy_owner(owner, draft.path());

@@ -7,7 +7,7 @@ use problem::Problem;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    content::{EXECUTABLE, FileContent, SYMLINK_MODE},
+    content::{FileContent, OWNER_EXECUTE_BIT, SYMLINK_MODE},
     manifest::ManifestEntry,
     sqlite::DatabaseUse,
     tree::is_placeholder,
@@ -84,12 +84,12 @@ impl From<Problem> for Conflict {
     }
 }
 
-const PART: &str = "files";
+const PROBLEM_COMPONENT: &str = "files";
 
 impl FileFacts<'_> {
     /// Decides what to do with the file. If there is a conflict, the verdict applies only once that
     /// is resolved.
-    pub(super) fn decide(
+    pub(super) fn decide_action(
         &self,
         is_in_git: &dyn Fn(&str) -> bool,
     ) -> (FileAction, Option<Conflict>) {
@@ -139,7 +139,7 @@ impl FileFacts<'_> {
         let path = self.path;
         if self.new.is_some() {
             return (self.database_use == DatabaseUse::Written).then(|| {
-                Problem::failed(PART, format!("{path} would be replaced"))
+                Problem::failed(PROBLEM_COMPONENT, format!("{path} would be replaced"))
                     .because("it is a SQLite database with recent writes on the host")
                     .fix("to keep the host's version, list it under `exclude` in sidecar.yaml")
             });
@@ -152,14 +152,14 @@ impl FileFacts<'_> {
             return None;
         };
         let what = format!("{path} is no longer uploaded, but stays on the host");
-        Some(Problem::warning(PART, what).because(cause).fix(
+        Some(Problem::warning(PROBLEM_COMPONENT, what).because(cause).fix(
             "if it is data, list it under `exclude` in sidecar.yaml; otherwise delete it on the host",
         ))
     }
 
     fn kept_as_data_warning(&self, service: &str) -> Problem {
         Problem::warning(
-            PART,
+            PROBLEM_COMPONENT,
             format!(
                 "{} on the host differs from your copy, and is kept because {service} may have \
                  written to it",
@@ -177,8 +177,9 @@ impl FileFacts<'_> {
     fn wanted_content(&self) -> Option<FileContent> {
         let mut wanted = self.new?.content.clone();
         let is_changed = self.old.is_some_and(|old| old.content.mode != wanted.mode);
-        let is_alike =
-            |found: &&FileContent| (found.mode ^ wanted.mode) & (SYMLINK_MODE | EXECUTABLE) == 0;
+        let is_alike = |found: &&FileContent| {
+            (found.mode ^ wanted.mode) & (SYMLINK_MODE | OWNER_EXECUTE_BIT) == 0
+        };
         if let Some(found) = self.found.filter(is_alike).filter(|_| !is_changed) {
             wanted.mode = found.mode;
         }
@@ -200,16 +201,19 @@ impl FileFacts<'_> {
             mount.is_used_here && wanted != self.found && !is_placeholder(Path::new(path));
         let service = mount.service;
         if !new.is_declared {
-            let problem = Problem::failed(PART, format!("{directory} is not uploaded"))
-                .because(format!(
-                    "{service} mounts it read-write, and without Git, sidecar cannot tell whether \
+            let problem = Problem::failed(
+                PROBLEM_COMPONENT,
+                format!("{directory} is not uploaded"),
+            )
+            .because(format!(
+                "{service} mounts it read-write, and without Git, sidecar cannot tell whether \
                      it holds code or data"
-                ))
-                .fix(format!(
-                    "if it is data, list it under `exclude` in sidecar.yaml; if it is code or \
+            ))
+            .fix(format!(
+                "if it is data, list it under `exclude` in sidecar.yaml; if it is code or \
                      configuration, list it under `include`, and mount it with :ro or set \
                      `{service}: {{data: false}}` under `services`"
-                ));
+            ));
             // Data always differs between machines. But if no container wrote to the file, it
             // differs because the user edited it.
             let is_edited =
@@ -228,7 +232,7 @@ impl FileFacts<'_> {
             return Some((FileAction::Keep, None));
         }
         let what = format!("{path} would be uploaded into a data directory");
-        let problem = Problem::failed(PART, what)
+        let problem = Problem::failed(PROBLEM_COMPONENT, what)
             .because(format!(
                 "{service} mounts ./{directory} read-write, and {} on the host did not come from \
                  your checkout",
@@ -251,7 +255,7 @@ impl FileFacts<'_> {
             } else {
                 "deleted"
             };
-            let problem = Problem::failed(PART, format!("{path} would be {verb}"))
+            let problem = Problem::failed(PROBLEM_COMPONENT, format!("{path} would be {verb}"))
                 .because(
                     "the host's version is not in Git and was not uploaded by sidecar, so it \
                      would be lost",
@@ -280,7 +284,7 @@ impl FileFacts<'_> {
             return None;
         }
         let problem = Problem::failed(
-            PART,
+            PROBLEM_COMPONENT,
             format!("your {path} differs from the one that was uploaded from {sender}"),
         )
         .fix(

@@ -17,8 +17,8 @@ use super::{
     tree::with_path,
 };
 
-pub const FILES: &str = "files";
-pub const VIEW: &str = "view";
+pub const FILES_SUBDIRECTORY: &str = "files";
+pub const VIEW_SUBDIRECTORY: &str = "view";
 
 /// The entries of one mirrored directory that differ from the host's directory, each with its
 /// symlink target. `None` hides the entry.
@@ -38,14 +38,14 @@ impl ScratchDirectory {
         Ok(Self { path })
     }
 
-    pub(super) fn file(&self, path: &str) -> PathBuf {
-        self.path.join(FILES).join(path)
+    pub(super) fn file_path(&self, path: &str) -> PathBuf {
+        self.path.join(FILES_SUBDIRECTORY).join(path)
     }
 
     /// Mirrors a host directory in the `view` tree using symlinks, and returns the mirror's path.
     /// Its entries can be changed without any effect on the host.
-    pub fn view(&self, directory: &Path) -> io::Result<PathBuf> {
-        self.view_with(directory, &LinkTargets::new())
+    pub fn mirror_directory(&self, directory: &Path) -> io::Result<PathBuf> {
+        self.mirror_directory_with(directory, &LinkTargets::new())
     }
 
     /// Makes each host path appear in the view as a symlink to its target, or hides it if the
@@ -62,15 +62,19 @@ impl ScratchDirectory {
                 .or_default()
                 .insert(path.file_name().unwrap_or_default().to_owned(), target);
         }
-        directories
-            .iter()
-            .try_for_each(|(directory, targets)| self.view_with(directory, targets).map(drop))
+        directories.iter().try_for_each(|(directory, targets)| {
+            self.mirror_directory_with(directory, targets).map(drop)
+        })
     }
 
-    fn view_with(&self, directory: &Path, targets: &LinkTargets) -> io::Result<PathBuf> {
+    fn mirror_directory_with(
+        &self,
+        directory: &Path,
+        targets: &LinkTargets,
+    ) -> io::Result<PathBuf> {
         let view = match directory.parent().zip(directory.file_name()) {
-            Some((parent, name)) => self.view(parent)?.join(name),
-            None => self.path.join(VIEW),
+            Some((parent, name)) => self.mirror_directory(parent)?.join(name),
+            None => self.path.join(VIEW_SUBDIRECTORY),
         };
         if view.is_symlink() {
             fs::remove_file(&view).map_err(with_path(&view))?;

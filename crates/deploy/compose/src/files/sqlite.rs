@@ -5,9 +5,9 @@
 use std::path::Path;
 
 /// Suffixes of the files that hold writes.
-const JOURNALS: [&str; 2] = ["-wal", "-journal"];
+const JOURNAL_SUFFIXES: [&str; 2] = ["-wal", "-journal"];
 /// Suffix of the index of a write-ahead log, which readers create too.
-const INDEX: &str = "-shm";
+const WAL_INDEX_SUFFIX: &str = "-shm";
 
 /// How a SQLite database is in use, judging by its journal files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +21,7 @@ impl DatabaseUse {
     /// Inspects the database that `path` is or belongs to. Journals from the checkout do not count
     /// as use on this host.
     pub(super) fn detect(root: &Path, path: &str, is_from_checkout: impl Fn(&str) -> bool) -> Self {
-        let suffixes = || JOURNALS.into_iter().chain([INDEX]);
+        let suffixes = || JOURNAL_SUFFIXES.into_iter().chain([WAL_INDEX_SUFFIX]);
         let database = suffixes()
             .find_map(|suffix| path.strip_suffix(suffix))
             .unwrap_or(path);
@@ -32,7 +32,7 @@ impl DatabaseUse {
             let name = format!("{database}{suffix}");
             match root.join(&name).symlink_metadata() {
                 Ok(file) if file.is_file() && !is_from_checkout(&name) => {
-                    if suffix == INDEX || file.len() == 0 {
+                    if suffix == WAL_INDEX_SUFFIX || file.len() == 0 {
                         Self::Opened
                     } else {
                         Self::Written

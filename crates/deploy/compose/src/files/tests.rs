@@ -84,7 +84,7 @@ impl Site {
         let upload = Upload::begin(&self.root(), scratch, manifest).unwrap();
         for entry in upload.missing_files() {
             let source = content::open(&checkout.join(upload.offered_path(entry)));
-            upload.accept(entry, &mut source.unwrap()).unwrap();
+            upload.receive_file(entry, &mut source.unwrap()).unwrap();
         }
         upload
     }
@@ -112,7 +112,7 @@ impl Site {
             });
         }
         let mut upload = self.receive(manifest, laptop.path());
-        let view = upload.view().unwrap();
+        let view = upload.build_view().unwrap();
         for (path, text) in files.iter().filter(|(_, text)| !text.starts_with(ARROW)) {
             assert_eq!(&fs::read_to_string(view.join(path)).unwrap(), text);
         }
@@ -330,7 +330,7 @@ fn secret_behind_a_link_is_sent_only_within_the_project() {
             ..Manifest::default()
         };
         let mut upload = site.receive(manifest, &laptop.root());
-        upload.view().unwrap();
+        upload.build_view().unwrap();
         assert_eq!(upload.plan_changes(&[], &[], &[]).is_empty(), is_inside);
         upload.install().unwrap();
         assert_eq!(site.read("secrets/key").is_some(), is_inside);

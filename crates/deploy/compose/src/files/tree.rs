@@ -11,9 +11,9 @@ use walkdir::WalkDir;
 /// The subdirectory of the project in which `sidecar up` keeps its state.
 pub const STATE_DIRECTORY: &str = ".sidecar-up";
 /// Files used to keep an otherwise empty directory in version control.
-const PLACEHOLDERS: [&str; 4] = [".gitignore", ".gitkeep", ".keep", "README.md"];
+const PLACEHOLDER_FILE_NAMES: [&str; 4] = [".gitignore", ".gitkeep", ".keep", "README.md"];
 /// Entries that a file system, a tool or sidecar creates next to a service's files.
-const BY_PRODUCTS: [&str; 9] = [
+const NON_DATA_FILE_NAMES: [&str; 9] = [
     ".env",
     ".git",
     STATE_DIRECTORY,
@@ -28,12 +28,14 @@ const BY_PRODUCTS: [&str; 9] = [
 type WalkEntry = io::Result<(PathBuf, Metadata)>;
 
 pub fn is_placeholder(path: &Path) -> bool {
-    PLACEHOLDERS.iter().any(|name| path.ends_with(name))
+    PLACEHOLDER_FILE_NAMES
+        .iter()
+        .any(|name| path.ends_with(name))
 }
 
 /// Whether an entry can be data of a service. Every scan for data skips the others.
 pub fn may_be_data(path: &Path) -> bool {
-    !is_placeholder(path) && !BY_PRODUCTS.iter().any(|name| path.ends_with(name))
+    !is_placeholder(path) && !NON_DATA_FILE_NAMES.iter().any(|name| path.ends_with(name))
 }
 
 /// Lists a tree without following links. An entry that `is_wanted` rejects is left out with
@@ -42,7 +44,7 @@ pub fn may_be_data(path: &Path) -> bool {
 /// Each directory is listed in descending order of names, which the checksum of a move depends on.
 /// Entries that vanish meanwhile are skipped, since a running database deletes files all the time.
 pub fn walk(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = WalkEntry> {
-    entries(
+    filtered_entries(
         WalkDir::new(root).sort_by(|one, other| other.file_name().cmp(one.file_name())),
         is_wanted,
     )
@@ -50,36 +52,42 @@ pub fn walk(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Ite
 
 /// Lists up to `limit` entries that may be data, in any order. Unlike [`walk`], it is cheap in a
 /// huge directory.
-pub fn sample(root: &Path, limit: usize) -> impl Iterator<Item = WalkEntry> {
-    entries(WalkDir::new(root), may_be_data).take(limit)
+pub fn sample_data_entries(root: &Path, limit: usize) -> impl Iterator<Item = WalkEntry> {
+    filtered_entries(WalkDir::new(root), may_be_data).take(limit)
 }
 
-fn entries(tree: WalkDir, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = WalkEntry> {
+fn filtered_entries(
+    tree: WalkDir,
+    is_wanted: impl Fn(&Path) -> bool,
+) -> impl Iterator<Item = WalkEntry> {
     tree.follow_root_links(false)
         .into_iter()
         .filter_entry(move |entry| entry.depth() == 0 || is_wanted(entry.path()))
         .map(|entry| entry.and_then(|entry| Ok((entry.path().to_owned(), entry.metadata()?))))
         .filter_map(|entry| {
             entry.map_or_else(
-                |error| unless_vanished(error).map(Err),
+                |error| ignore_vanished(error).map(Err),
                 |entry| Some(Ok(entry)),
             )
         })
 }
 
-fn unless_vanished(error: walkdir::Error) -> Option<io::Error> {
+fn ignore_vanished(error: walkdir::Error) -> Option<io::Error> {
     let (path, is_root) = (error.path().map(Path::to_owned), error.depth() == 0);
     let error = with_path(&path.unwrap_or_default())(error.into_io_error()?);
     (is_root || error.kind() != io::ErrorKind::NotFound).then_some(error)
 }
 
 /// Like [`walk`], without the directories.
-pub fn files(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> impl Iterator<Item = WalkEntry> {
+pub fn walk_files(
+    root: &Path,
+    is_wanted: impl Fn(&Path) -> bool,
+) -> impl Iterator<Item = WalkEntry> {
     walk(root, is_wanted).filter(|entry| !matches!(entry, Ok((_, metadata)) if metadata.is_dir()))
 }
 
 /// The parent directories of a path in a manifest, the outermost first.
-pub(super) fn parents(path: &str) -> impl Iterator<Item = &str> {
+pub(super) fn parent_directories(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').map(|(end, _)| &path[..end])
 }
 

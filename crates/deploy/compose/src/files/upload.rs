@@ -20,10 +20,12 @@ use super::{
     manifest::{LinkedEntry, Manifest, ManifestEntry},
     mount::ProjectMount,
     privileged::{can_sudo, has_foreign_owner},
-    root::{self, ConfinedDirectory, TEMPORARY_NAME, content_of},
+    root::{self, ConfinedDirectory, TEMPORARY_FILE_NAME, content_of},
     rule::{Conflict, FileAction, FileFacts, WritableMount},
-    scratch::{FILES, ScratchDirectory},
-    tree::{STATE_DIRECTORY, files, is_placeholder, may_be_data, parents, relative_path},
+    scratch::{FILES_SUBDIRECTORY, ScratchDirectory},
+    tree::{
+        STATE_DIRECTORY, is_placeholder, may_be_data, parent_directories, relative_path, walk_files,
+    },
 };
 
 #[derive(Debug)]
@@ -72,7 +74,7 @@ impl Upload {
             .retain(|entry| !Path::new(&entry.path).starts_with(STATE_DIRECTORY));
         manifest
             .environment
-            .fill_from(&directory.record.variables());
+            .fill_unset_from(&directory.record.variables());
         let mut paths = directory.record.paths();
         paths.extend(manifest.paths());
         if old.project.is_empty() {
@@ -87,7 +89,7 @@ impl Upload {
             let stays = manifest.excludes(&path)
                 || manifest.absent.contains(&path)
                 || earlier.is_some_and(|entry| entry.sender.is_some());
-            match (manifest.position(&path), earlier) {
+            match (manifest.entry_index(&path), earlier) {
                 (Err(position), Some(earlier)) if stays => {
                     manifest.entries.insert(position, earlier.clone());
                 }
@@ -96,7 +98,8 @@ impl Upload {
                 // list them.
                 (Err(_), _) if old.includes(&path) && !manifest.includes(&path) => {}
                 (Err(_), _)
-                    if is_relocated(root, &path, directory.last_saved()) && file.is_some() => {}
+                    if has_relinked_parent(root, &path, directory.last_saved())
+                        && file.is_some() => {}
                 _ => {
                     let content = file.and_then(|file| {
                         read_host_content(&file, manifest.entry(&path), &directory.record)
@@ -108,7 +111,10 @@ impl Upload {
         Ok(Self {
             directory,
             installed,
-            received: ConfinedDirectory::new(scratch.path.join(FILES), manifest.paths().collect()),
+            received: ConfinedDirectory::new(
+                scratch.path.join(FILES_SUBDIRECTORY),
+                manifest.paths().collect(),
+            ),
             scratch,
             manifest,
             linked,
@@ -146,8 +152,9 @@ impl Upload {
     }
 
     /// Stores a received file in the scratch directory, and verifies its blob ID.
-    pub fn accept(&self, entry: &ManifestEntry, bytes: &mut dyn Read) -> io::Result<()> {
-        self.received.put(&entry.path, bytes, entry.content.mode)?;
+    pub fn receive_file(&self, entry: &ManifestEntry, bytes: &mut dyn Read) -> io::Result<()> {
+        self.received
+            .write_file(&entry.path, bytes, entry.content.mode)?;
         if self
             .received
             .content(&entry.path)?
@@ -163,7 +170,7 @@ impl Upload {
 
     /// Builds a view of the project's directory as it will be after the upload, and returns its
     /// path.
-    pub fn view(&self) -> io::Result<PathBuf> {
+    pub fn build_view(&self) -> io::Result<PathBuf> {
         let root = &self.directory.root;
         let deleted = self
             .found
@@ -175,13 +182,13 @@ impl Upload {
             .missing_files()
             .into_iter()
             .filter(|entry| entry.content.mode != content::SYMLINK_MODE);
-        let files = received.map(|entry| (entry, self.scratch.file(&entry.path)));
+        let files = received.map(|entry| (entry, self.scratch.file_path(&entry.path)));
         // An unchanged link may lead to a changed file.
         let links = self
             .entries()
             .filter(|(entry, _)| entry.content.mode == content::SYMLINK_MODE)
             .map(|(entry, _)| {
-                let link = self.source(&entry.path);
+                let link = self.content_path(&entry.path);
                 (entry, fs::read_link(&link).unwrap_or(link))
             });
         self.scratch.override_in_view(
@@ -197,7 +204,7 @@ impl Upload {
             ..self.directory.record.clone()
         };
         let view = ProjectDirectory {
-            root: self.scratch.view(root)?,
+            root: self.scratch.mirror_directory(root)?,
             record,
         };
         view.save()?;
@@ -224,7 +231,7 @@ impl Upload {
             .host_only_files()
             .map(|(path, content)| (path, content.mode));
         for (path, mode) in of_release.chain(of_host) {
-            let source = self.source(path);
+            let source = self.content_path(path);
             if self
                 .received
                 .resolve(path)?
@@ -235,7 +242,8 @@ impl Upload {
                 } else {
                     source.canonicalize().unwrap_or(source)
                 };
-                self.received.put(path, &mut root::open(&source)?, mode)?;
+                self.received
+                    .write_file(path, &mut root::open(&source)?, mode)?;
             }
         }
         Ok(())
@@ -243,8 +251,8 @@ impl Upload {
 
     /// Returns the location of a path's new content: the scratch directory if it was received, else
     /// the project directory.
-    fn source(&self, path: &str) -> PathBuf {
-        let received = self.scratch.file(path);
+    fn content_path(&self, path: &str) -> PathBuf {
+        let received = self.scratch.file_path(path);
         if received.symlink_metadata().is_ok() {
             received
         } else {
@@ -286,7 +294,7 @@ impl Upload {
                 writable: ProjectMount::find_writable(mounts, path).map(|mount| WritableMount {
                     service: &mount.service,
                     path: &mount.path,
-                    is_untouched: self.is_untouched(path, mount),
+                    is_untouched: self.predates_mount(path, mount),
                     is_used_here: users().any(|mount| chosen.contains(&&*mount.service)),
                     data: data
                         .iter()
@@ -294,7 +302,8 @@ impl Upload {
                         .map(|(_, file)| &**file),
                 }),
             };
-            let (verdict, conflict) = case.decide(&|id| git::has_object(&self.directory.root, id));
+            let (verdict, conflict) =
+                case.decide_action(&|id| git::has_object(&self.directory.root, id));
             conflicts.extend(conflict);
             record_verdict(&mut manifest, &case, &verdict);
             let after = match verdict {
@@ -316,8 +325,8 @@ impl Upload {
             }
             conflicts.extend(self.missing_privilege(&case).map(Conflict::from));
             let users: Vec<_> = users().collect();
-            let change = self.change(&case, after, &users, chosen, running);
-            let waits = !change.services.is_empty() && !self.is_needed_at_once(&case, &users);
+            let change = self.build_file_change(&case, after, &users, chosen, running);
+            let waits = !change.services.is_empty() && !self.is_needed_before_deploy(&case, &users);
             self.changes.push((change, waits));
         }
         self.manifest = manifest;
@@ -372,7 +381,7 @@ impl Upload {
         LinkedEntry { offered, real_path }: &LinkedEntry,
     ) -> Option<Conflict> {
         let path = &offered.path;
-        let view = self.scratch.view(&self.directory.root).ok();
+        let view = self.scratch.mirror_directory(&self.directory.root).ok();
         let on_host = view.and_then(|view| content_following_links(&view.join(path)));
         let differs = on_host.is_none_or(|content| content.id != offered.content.id);
         (real_path.is_none() && differs).then(|| {
@@ -391,7 +400,7 @@ impl Upload {
 
     /// Builds the [`FileChange`] for one file. It needs rollback support only if a running service
     /// mounts the file.
-    fn change(
+    fn build_file_change(
         &self,
         case: &FileFacts<'_>,
         after: Option<FileContent>,
@@ -430,7 +439,7 @@ impl Upload {
 
     /// Whether a file must be written before its service is deployed: Compose reads it, or its
     /// mount source is missing and would look like a data directory.
-    fn is_needed_at_once(&self, case: &FileFacts<'_>, users: &[&ProjectMount]) -> bool {
+    fn is_needed_before_deploy(&self, case: &FileFacts<'_>, users: &[&ProjectMount]) -> bool {
         case.new.is_some_and(|new| new.is_setting)
             || users
                 .iter()
@@ -439,7 +448,7 @@ impl Upload {
 
     /// Whether a file predates the service's first use of the mount, so that a user wrote it rather
     /// than a container.
-    fn is_untouched(&self, path: &str, mount: &ProjectMount) -> bool {
+    fn predates_mount(&self, path: &str, mount: &ProjectMount) -> bool {
         let root = &self.directory.root;
         let (Ok(file), Ok(project)) = (root.join(path).metadata(), root.metadata()) else {
             return false;
@@ -456,13 +465,13 @@ impl Upload {
     }
 
     /// Whether the checkout decides what the host has at a path.
-    pub fn manages(&self, path: &str) -> bool {
+    pub fn is_managed_by_checkout(&self, path: &str) -> bool {
         let is_hosts_own = self.manifest.excludes(path)
             || self.manifest.absent.iter().any(|absent| absent == path);
-        !is_hosts_own && (self.manifest.entry(path).is_some() || self.is_of_project(path))
+        !is_hosts_own && (self.manifest.entry(path).is_some() || self.is_project_file(path))
     }
 
-    fn is_of_project(&self, path: &str) -> bool {
+    fn is_project_file(&self, path: &str) -> bool {
         self.manifest
             .entry(path)
             .is_some_and(|entry| entry.is_declared)
@@ -472,7 +481,7 @@ impl Upload {
 
     /// Finds a file that is not part of the project, which marks the mount as a data directory.
     fn find_data_file(&self, mount: &str) -> Option<String> {
-        self.first_unknown_file(mount, may_be_data, |file| self.is_of_project(file))
+        self.first_unknown_file(mount, may_be_data, |file| self.is_project_file(file))
     }
 
     /// Finds the first file at or below `path` that `is_known` rejects. An unreadable directory is
@@ -484,8 +493,8 @@ impl Upload {
         is_known: impl Fn(&str) -> bool,
     ) -> Option<String> {
         let real = self.directory.root.join(path).canonicalize().ok()?;
-        files(&real, |entry| {
-            counts(entry) && !entry.ends_with(TEMPORARY_NAME)
+        walk_files(&real, |entry| {
+            counts(entry) && !entry.ends_with(TEMPORARY_FILE_NAME)
         })
         .find_map(|file| {
             let Ok((file, _)) = file else {
@@ -500,12 +509,13 @@ impl Upload {
     fn type_conflict(&self, path: &str) -> Option<Conflict> {
         // A project symlink in the path will be replaced, so its target does not matter.
         self.installed.resolve(path).ok()??;
-        let file = parents(path).find(|parent| self.directory.root.join(parent).is_file());
+        let file =
+            parent_directories(path).find(|parent| self.directory.root.join(parent).is_file());
         if file.is_none() && !self.directory.root.join(path).exists() {
             return None;
         }
         let is_deleted =
-            |file: &str| self.is_of_project(file) && self.manifest.entry(file).is_none();
+            |file: &str| self.is_project_file(file) && self.manifest.entry(file).is_none();
         let foreign = self.first_unknown_file(file.unwrap_or(path), |_| true, is_deleted)?;
         Some(
             Problem::failed(
@@ -520,7 +530,7 @@ impl Upload {
     }
 
     /// Whether `path` contains only project files, in their previous or new version.
-    pub fn has_only_project(&self, path: &str) -> bool {
+    pub fn has_only_project_files(&self, path: &str) -> bool {
         let is_unwritten = |file: &str| self.directory.is_from_checkout(file, &self.manifest);
         self.first_unknown_file(path, |_| true, is_unwritten)
             .is_none()
@@ -537,7 +547,7 @@ impl Upload {
     /// Stores this run's variable values in `record`, without changing its files or its list of
     /// variables.
     pub fn store_variables(&self, record: &mut UploadRecord) {
-        record.history.store(
+        record.history.store_variables(
             &mut record.manifest.environment,
             &self.manifest.environment,
             self.commit.as_ref(),
@@ -565,10 +575,10 @@ impl Upload {
             }
             for (content, source) in [
                 (&change.found, path),
-                (&change.after, self.source(&change.path)),
+                (&change.after, self.content_path(&change.path)),
             ] {
                 if let Some(content) = content.as_ref().filter(|_| !change.services.is_empty()) {
-                    directory.store(content, &source)?;
+                    directory.store_content(content, &source)?;
                 }
             }
         }
@@ -579,7 +589,7 @@ impl Upload {
         let UploadRecord {
             history, manifest, ..
         } = &mut directory.record;
-        history.retain_unlisted(&manifest.environment, &self.manifest.environment);
+        history.retain_unlisted_variables(&manifest.environment, &self.manifest.environment);
         manifest.clone_from(&self.manifest);
         directory.record.changes = self
             .changes
@@ -591,9 +601,9 @@ impl Upload {
         let due: Vec<_> = due
             .map(|(change, _)| (change, change.after.as_ref()))
             .collect();
-        directory.apply(&due, &|path, _| self.source(path))?;
+        directory.apply_file_changes(&due, &|path, _| self.content_path(path))?;
         self.is_installed = true;
-        directory.forget_finished()
+        directory.forget_finished_changes()
     }
 }
 
@@ -607,7 +617,7 @@ fn align_type_changes(changes: &mut [(FileChange, bool)]) {
                 .binary_search_by(|(other, _)| other.path.as_str().cmp(path))
                 .ok()
         };
-        if let Some(outermost) = parents(&change.path).find_map(position) {
+        if let Some(outermost) = parent_directories(&change.path).find_map(position) {
             groups
                 .entry(outermost)
                 .or_insert_with(|| vec![outermost])
@@ -634,26 +644,27 @@ fn outdated_links(root: &Path, manifest: &Manifest) -> Vec<String> {
     let directories: BTreeSet<_> = manifest
         .entries
         .iter()
-        .flat_map(|entry| parents(&entry.path))
+        .flat_map(|entry| parent_directories(&entry.path))
         .collect();
     let links = directories.into_iter().filter(|path| {
         root.join(path).is_symlink()
-            && git::tracked_at(root, path).is_some_and(|files| files == [*path])
+            && git::tracked_files_at(root, path).is_some_and(|files| files == [*path])
     });
     links.map(str::to_owned).collect()
 }
 
 /// Whether a parent directory was replaced by a link since the last deploy. `up` never sent a file
 /// to the link's target, so it deletes none there.
-fn is_relocated(root: &Path, path: &str, last_deploy: Option<SystemTime>) -> bool {
-    let mut parents = parents(path).filter_map(|parent| root.join(parent).symlink_metadata().ok());
+fn has_relinked_parent(root: &Path, path: &str, last_deploy: Option<SystemTime>) -> bool {
+    let mut parents =
+        parent_directories(path).filter_map(|parent| root.join(parent).symlink_metadata().ok());
     parents.any(|parent| parent.is_symlink() && parent.modified().ok() > last_deploy)
 }
 
 /// Updates the manifest for a verdict: drops a withheld file, and keeps the original sender of an
 /// unchanged secret.
 fn record_verdict(manifest: &mut Manifest, case: &FileFacts<'_>, verdict: &FileAction) {
-    let Ok(position) = manifest.position(case.path) else {
+    let Ok(position) = manifest.entry_index(case.path) else {
         return;
     };
     let entry = &mut manifest.entries[position];

@@ -33,7 +33,7 @@ impl StandInAddresses {
             // would choose the same ones.
             if settings.is_bridge() {
                 for pool in settings.pools() {
-                    addresses.add_pool(plan, network, pool);
+                    addresses.assign_from_pool(plan, network, pool);
                 }
             }
         }
@@ -41,7 +41,7 @@ impl StandInAddresses {
     }
 
     /// Fails if a network had no free address for a stand-in.
-    pub fn check(&self) -> Result<(), Error> {
+    pub fn check_exhaustion(&self) -> Result<(), Error> {
         let Some(network) = &self.full else {
             return Ok(());
         };
@@ -60,7 +60,7 @@ impl StandInAddresses {
         settings
     }
 
-    fn add_pool(&mut self, plan: &Plan<'_>, network: &str, pool: &IpamPool) {
+    fn assign_from_pool(&mut self, plan: &Plan<'_>, network: &str, pool: &IpamPool) {
         let Some(subnet) = parse_optional::<IpNet>(pool.subnet.as_deref()) else {
             return;
         };
@@ -78,7 +78,7 @@ impl StandInAddresses {
         };
         for name in stand_ins_in(plan, network, subnet) {
             let container = plan
-                .container(&name)
+                .newest_container(&name)
                 .filter(|container| container.is_stand_in);
             let is_in_place = plan
                 .retained_container(&name)

@@ -12,20 +12,20 @@ use crate::{
 };
 
 /// The `build` key that lists additional contexts.
-const CONTEXTS: &str = "additional_contexts";
+const ADDITIONAL_CONTEXTS_KEY: &str = "additional_contexts";
 
 /// Additions to the `build` of a local service or tool; null without any.
 pub(crate) fn build_overrides(plan: &Plan<'_>, name: &str) -> Value {
     match (remote_build(plan, name), &plan.project.services[name].build) {
-        (Some(build), _) => with_builders(plan, build, build.whole.clone()),
-        (None, Some(build)) => with_builders(plan, build, Value::Null),
+        (Some(build), _) => with_builder_contexts(plan, build, build.whole.clone()),
+        (None, Some(build)) => with_builder_contexts(plan, build, Value::Null),
         (None, None) => Value::Null,
     }
 }
 
 /// Returns build-only services. Each builds the image of a remote service for a `service:NAME`
 /// context.
-pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, OverrideEntry> {
+pub(crate) fn build_only_services(plan: &Plan<'_>) -> BTreeMap<String, OverrideEntry> {
     let (services, mut builders) = (&plan.project.services, BTreeMap::new());
     let here = plan.local.union(&plan.tools);
     let mut open: Vec<_> = here
@@ -36,13 +36,16 @@ pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, OverrideEntry> {
             let base = &services[name];
             let build = base.build.as_ref();
             let settings = OverrideEntry {
-                build: build.map(|build| with_builders(plan, build, build.whole.clone())),
+                build: build.map(|build| with_builder_contexts(plan, build, build.whole.clone())),
                 image: base.image.clone(),
                 platform: base.platform.clone(),
                 profiles: base.profiles.clone(),
                 ..OverrideEntry::default().scaled_to_zero()
             };
-            if builders.insert(builder_of(plan, name), settings).is_none() {
+            if builders
+                .insert(builder_service_name(plan, name), settings)
+                .is_none()
+            {
                 open.extend(build);
             }
         }
@@ -69,10 +72,11 @@ fn remote_build<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a WithRawJson<Build
     builder.build.as_ref()
 }
 
-/// Adds to `settings` the contexts of `build` that must point to [`builders`].
-fn with_builders(plan: &Plan<'_>, build: &Build, mut settings: Value) -> Value {
+/// Adds to `settings` the contexts of `build` that must point to [`build_only_services`].
+fn with_builder_contexts(plan: &Plan<'_>, build: &Build, mut settings: Value) -> Value {
     for (context, name) in remote_contexts(plan, build) {
-        settings[CONTEXTS][context] = json!(format!("service:{}", builder_of(plan, name)));
+        settings[ADDITIONAL_CONTEXTS_KEY][context] =
+            json!(format!("service:{}", builder_service_name(plan, name)));
     }
     settings
 }
@@ -84,10 +88,10 @@ fn remote_contexts<'a>(plan: &Plan<'_>, build: &'a Build) -> Vec<(&'a str, &'a s
         .filter_map(|(context, source)| {
             Some((context.as_str(), source.as_str()?.strip_prefix("service:")?))
         })
-        .filter(|(_, name)| plan.project.services.contains_key(*name) && !plan.is_here(name))
+        .filter(|(_, name)| plan.project.services.contains_key(*name) && !plan.runs_here(name))
         .collect()
 }
 
-fn builder_of(plan: &Plan<'_>, name: &str) -> String {
-    plan.added_name(name, "build")
+fn builder_service_name(plan: &Plan<'_>, name: &str) -> String {
+    plan.helper_service_name(name, "build")
 }

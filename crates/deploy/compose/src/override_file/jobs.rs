@@ -6,13 +6,13 @@
 
 use std::collections::BTreeSet;
 
-use discovery::docker::project::JOB;
+use discovery::docker::project::JOB_LABEL;
 use serde_json::json;
 
 use super::renewal::image_of;
 use crate::{
     engine::image, override_file::override_entry::OverrideEntry, plan::Plan, project::Project,
-    rules::order::reachable, stand_in::LOCK_COMMAND,
+    rules::order::reachable_from, stand_in::LOCK_COMMAND,
 };
 
 /// Makes a job wait for its lock container, and returns that container's settings.
@@ -26,7 +26,7 @@ pub(crate) fn add_lock(
     cluster_name: fn(&Project, &str) -> String,
 ) -> OverrideEntry {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    let dependencies = dependencies(project, name).into_iter();
+    let dependencies = transitive_dependencies(project, name).into_iter();
     let dependencies = Vec::from_iter(dependencies.map(|name| cluster_name(project, name)));
     container.entrypoint = vec![
         image::BINARY_PATH.to_owned(),
@@ -45,11 +45,11 @@ pub(crate) fn add_lock(
             .insert(other.clone(), dependency.whole.clone());
     }
     container.depends_on.extend(job.depends_on.clone());
-    if !plan.is_wanted(name) {
+    if !plan.starts_regardless_of_profile(name) {
         container.profiles.clone_from(&service.profiles);
     }
 
-    job.set_label(JOB, &dependencies.join(","));
+    job.set_label(JOB_LABEL, &dependencies.join(","));
     // Without `restart`, `docker compose restart` would not wait.
     let completed = json!({ "condition": "service_completed_successfully", "restart": true });
     job.depends_on.insert(plan.lock_name(name), completed);
@@ -59,9 +59,9 @@ pub(crate) fn add_lock(
 /// Returns a job's direct and indirect required dependencies. The hosts that hold the data of these
 /// services must grant the job's lock. Hosts with other services' data are not asked, because a job
 /// may prepare a new host for a database whose old host is dead.
-fn dependencies<'a>(project: &'a Project, job: &'a str) -> BTreeSet<&'a str> {
-    let mut all = reachable(job, |name| {
-        let required = project.services[name].requirements();
+fn transitive_dependencies<'a>(project: &'a Project, job: &'a str) -> BTreeSet<&'a str> {
+    let mut all = reachable_from(job, |name| {
+        let required = project.services[name].required_dependencies();
         required.filter(|name| project.services.contains_key(*name))
     });
     all.retain(|name| !project.is_job(name));
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn job_that_prepares_a_database_does_not_depend_on_its_host() {
-        assert!(dependencies(&project(), "chown").is_empty());
+        assert!(transitive_dependencies(&project(), "chown").is_empty());
     }
 
     #[test]
@@ -162,6 +162,6 @@ mod tests {
             assert_ne!(entry(&with, service), "");
             assert_eq!(entry(&with, service), entry(&without, service));
         }
-        assert!(!without.contains(LOCK_COMMAND) && !without.contains(JOB));
+        assert!(!without.contains(LOCK_COMMAND) && !without.contains(JOB_LABEL));
     }
 }

@@ -13,7 +13,9 @@ pub mod recreation;
 pub mod renewal;
 pub mod unmanaged;
 
-use discovery::docker::project::{ACCEPTED_COPY, DATA, NAME, SERVICES, STAND_IN};
+use discovery::docker::project::{
+    DATA_LABEL, DATA_LABEL_COPY_VALUE, SERVICE_NAME_LABEL, SERVICES_LABEL, STAND_IN_LABEL,
+};
 use net::linux::stand_in::{PARTNER_PREFIX, PARTNERS_MAX, format_port};
 use serde_json::json;
 
@@ -27,13 +29,15 @@ use crate::{
     engine::image,
     plan::{
         Plan, StandInPlacement,
-        links::{is_linked_in_place, link_aliases, links},
+        links::{external_links, link_aliases, links_to_replacing_stand_in},
     },
     project::{
         Project,
-        targets::{PROJECT_VARIABLE, split_link},
+        targets::{PROJECT_NAME_PLACEHOLDER, split_link},
     },
-    stand_in::{CHECK_COMMAND, CHECK_RETRIES, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
+    stand_in::{
+        CHECK_COMMAND, CHECK_RETRIES, PROXY_DIRECTORY, SKIPPED_JOB_COMMAND, STAND_IN_COMMAND,
+    },
 };
 
 /// Number of entry point arguments before a stand-in's ports: binary, subcommand and service.
@@ -42,18 +46,19 @@ const ARGS_BEFORE_PORTS: usize = 3;
 /// Renders the override file. `directory` is the host path of the directory with the proxy's
 /// socket.
 pub fn render(plan: &Plan<'_>, directory: &str) -> String {
-    let mut text = plan.placement.header() + "services:\n";
+    let mut text = plan.placement.override_file_header() + "services:\n";
     let addresses = StandInAddresses::assign(plan);
     let base = |name| base_stand_in_entry(plan, name, directory);
     for (name, service) in &plan.project.services {
-        if plan.is_here(name) {
+        if plan.runs_here(name) {
             let mut settings = local_entry(plan, name);
-            if plan.takes_lock(name) {
-                let lock = jobs::add_lock(plan, name, &mut settings, base(name), cluster_name);
+            if plan.is_locked_job(name) {
+                let lock =
+                    jobs::add_lock(plan, name, &mut settings, base(name), cluster_service_name);
                 text += &lock.to_yaml(&plan.lock_name(name), "");
             }
             text += &settings.to_yaml(name, "");
-            if plan.is_wanted(name) && !service.profiles.is_empty() {
+            if plan.starts_regardless_of_profile(name) && !service.profiles.is_empty() {
                 text += "    profiles: !reset []\n";
             }
             if plan.has_ingress(name) {
@@ -91,18 +96,18 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
             text += &base(name).scaled_to_zero().to_yaml(&added, "");
         }
     }
-    for (name, settings) in builds::builders(plan) {
+    for (name, settings) in builds::build_only_services(plan) {
         text += &settings.to_yaml(&name, "");
     }
     text
 }
 
-fn cluster_name(project: &Project, name: &str) -> String {
+fn cluster_service_name(project: &Project, name: &str) -> String {
     format!(
         "{}/{name}",
         project.services[name]
             .project_override()
-            .unwrap_or(PROJECT_VARIABLE)
+            .unwrap_or(PROJECT_NAME_PLACEHOLDER)
     )
 }
 
@@ -116,17 +121,17 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     };
     let mut settings = OverrideEntry {
         labels: service.added_labels.clone(),
-        external_links: links(plan, name),
+        external_links: external_links(plan, name),
         expose: guesses.ports.clone(),
         build: Some(builds::build_overrides(plan, name)),
         ..OverrideEntry::default()
     };
-    settings.set_label(NAME, &cluster_name(project, name));
-    settings.set_label(SERVICES, &announced.join(","));
+    settings.set_label(SERVICE_NAME_LABEL, &cluster_service_name(project, name));
+    settings.set_label(SERVICES_LABEL, &announced.join(","));
     if plan.placement.copies.contains(name) {
-        settings.set_label(DATA, ACCEPTED_COPY);
-    } else if service.label(DATA).is_none() && service.data_mount().is_some() {
-        settings.set_label(DATA, "true");
+        settings.set_label(DATA_LABEL, DATA_LABEL_COPY_VALUE);
+    } else if service.label(DATA_LABEL).is_none() && service.data_mount().is_some() {
+        settings.set_label(DATA_LABEL, "true");
     }
     if plan.placement.http.contains(name) && service.label("ProxyMode").is_none() {
         settings.set_label("ProxyMode", "http");
@@ -165,7 +170,7 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     for (callee, _) in service.links.iter().map(|link| split_link(link)) {
         if let Some(dependency) = service.depends_on.get(callee)
             && plan.doubles.contains(callee)
-            && (!plan.is_here(callee) || is_recreated_by_plan(plan, callee))
+            && (!plan.runs_here(callee) || is_recreated_by_plan(plan, callee))
         {
             let mut copy = dependency.whole.clone();
             copy["restart"] = json!(false);
@@ -174,7 +179,9 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     }
     // Make Compose first remove the container that has the same `container_name`.
     for other in project.name_conflicts(name) {
-        if !plan.is_here(other) && (plan.is_active(other) || plan.successor(other).is_some()) {
+        if !plan.runs_here(other)
+            && (plan.is_active(other) || plan.superseding_service(other).is_some())
+        {
             settings.start_after(other);
         }
     }
@@ -201,15 +208,15 @@ fn leave_ports_to_ingress(settings: &mut OverrideEntry, plan: &Plan<'_>, name: &
 /// Settings that all stand-ins have.
 fn base_stand_in_entry(plan: &Plan<'_>, name: &str, directory: &str) -> OverrideEntry {
     let project = plan.project;
-    let service = cluster_name(project, name);
+    let service = cluster_service_name(project, name);
     let mut entrypoint = vec![
         image::BINARY_PATH.to_owned(),
-        COMMAND.to_owned(),
+        STAND_IN_COMMAND.to_owned(),
         service.clone(),
     ];
     entrypoint.extend(project.ports(name).into_iter().map(format_port));
     let mut settings = OverrideEntry {
-        image: Some(image::NAME.to_owned()),
+        image: Some(image::STAND_IN_IMAGE.to_owned()),
         pull_policy: Some("never"),
         entrypoint,
         restart: Some("unless-stopped"),
@@ -228,7 +235,7 @@ fn base_stand_in_entry(plan: &Plan<'_>, name: &str, directory: &str) -> Override
         }]),
         ..OverrideEntry::default()
     };
-    settings.set_label(STAND_IN, &service);
+    settings.set_label(STAND_IN_LABEL, &service);
     settings.set_label("SidecarDiscover", "false");
     settings
 }
@@ -287,7 +294,7 @@ fn replacing_stand_in_entry(
                 .insert(network.clone(), attachment.whole.clone());
         }
         let mut names = Vec::from_iter(attachment.aliases().chain(shared_name).map(str::to_owned));
-        if is_linked_in_place(plan, name) {
+        if links_to_replacing_stand_in(plan, name) {
             names.extend(link_aliases(plan, name, network));
         }
         settings.set_aliases(network, names);
@@ -377,7 +384,7 @@ fn partner_arguments(project: &Project, name: &str) -> Vec<String> {
         .filter(|other| !project.host_names(other).is_disjoint(&names));
     partners
         .take(PARTNERS_MAX)
-        .map(|other| format!("{PARTNER_PREFIX}{}", cluster_name(project, other)))
+        .map(|other| format!("{PARTNER_PREFIX}{}", cluster_service_name(project, other)))
         .collect()
 }
 
@@ -385,7 +392,7 @@ fn partner_arguments(project: &Project, name: &str) -> Vec<String> {
 fn skipped_job_entry(mut settings: OverrideEntry, plan: &Plan<'_>, job: &str) -> OverrideEntry {
     settings.image = Some(image_of(plan, job).to_owned());
     settings.network_mode = Some("none");
-    settings.entrypoint = [image::BINARY_PATH, JOB_COMMAND, job]
+    settings.entrypoint = [image::BINARY_PATH, SKIPPED_JOB_COMMAND, job]
         .map(str::to_owned)
         .into();
     settings.restart = Some("no");
@@ -396,7 +403,7 @@ fn skipped_job_entry(mut settings: OverrideEntry, plan: &Plan<'_>, job: &str) ->
 /// The stand-in binary does that for an argument that is not a port, even in version 0.4.0.
 fn wrong_host_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> OverrideEntry {
     let hint = plan.host_hint(name).replace('$', "$$");
-    settings.entrypoint = [image::BINARY_PATH, COMMAND, &hint, "run"]
+    settings.entrypoint = [image::BINARY_PATH, STAND_IN_COMMAND, &hint, "run"]
         .map(str::to_owned)
         .into();
     settings.restart = Some("no");

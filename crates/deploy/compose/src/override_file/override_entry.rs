@@ -52,7 +52,7 @@ impl OverrideEntry {
     }
 
     pub(crate) fn set_aliases(&mut self, network: &str, aliases: Vec<String>) {
-        self.attachment(network)["aliases"] = aliases.into();
+        self.network_settings_mut(network)["aliases"] = aliases.into();
     }
 
     pub(crate) fn set_address(&mut self, network: &str, address: IpAddr) {
@@ -60,11 +60,11 @@ impl OverrideEntry {
             IpAddr::V4(_) => "ipv4_address",
             IpAddr::V6(_) => "ipv6_address",
         };
-        self.attachment(network)[key] = json!(address);
+        self.network_settings_mut(network)[key] = json!(address);
     }
 
     /// The settings for a network, which may be a copy of the user's.
-    fn attachment(&mut self, network: &str) -> &mut Value {
+    fn network_settings_mut(&mut self, network: &str) -> &mut Value {
         self.networks.entry(network).or_insert(Value::Null)
     }
 

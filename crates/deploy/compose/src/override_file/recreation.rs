@@ -49,7 +49,7 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
     let services = &plan.project.services;
     for name in plan.containers.iter().map(|container| &container.service) {
         // `up` puts the ID of the joined container into the settings, so the hashes always differ.
-        let is_joined = plan.is_here(name) && services[name].joined_services().next().is_some();
+        let is_joined = plan.runs_here(name) && services[name].joined_services().next().is_some();
         let is_same = |container: &LocalContainer| {
             is_joined || hashes.get(name).is_none_or(|hash| *hash == container.hash)
         };
@@ -57,14 +57,14 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
             plan.recreated.insert(name, None);
         }
     }
-    plan.choose_doubles();
+    plan.choose_adjacent_stand_ins();
     for name in &plan.local | &plan.tools {
         let mut drawbacks = drawbacks_of(plan, name);
         drawbacks.sort_by_key(|(recreate, _)| *recreate);
         drawbacks.dedup();
         // Count disposable data too: a cache is also worth keeping.
-        let has_data =
-            with_joiners(plan, name).any(|name| plan.persistence(name) != Persistence::Stateless);
+        let has_data = with_joining_services(plan, name)
+            .any(|name| plan.persistence(name) != Persistence::Stateless);
         match drawbacks.first() {
             Some((recreate, drawback))
                 if *recreate == RecreateScope::All
@@ -80,7 +80,7 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
     let joiners = plan
         .recreated
         .keys()
-        .flat_map(|name| with_joiners(plan, name));
+        .flat_map(|name| with_joining_services(plan, name));
     for name in Vec::from_iter(joiners) {
         plan.recreated.entry(name).or_default();
     }
@@ -99,7 +99,9 @@ pub fn plan_dependent_recreations(plan: &mut Plan<'_>, with_file: &Project) {
                 plan.is_moving(other) && plan.project.callees(name).any(|callee| callee == *other);
             (is_added && is_dependency) || was_dependency
         };
-        if plan.container(name).is_some_and(LocalContainer::is_up)
+        if plan
+            .newest_container(name)
+            .is_some_and(LocalContainer::is_up)
             && let Some(other) = plan.recreated.keys().copied().find(is_cause)
         {
             plan.recreated
@@ -124,9 +126,9 @@ pub(crate) fn is_recreated_by_plan(plan: &Plan<'_>, name: &str) -> bool {
 
 /// A service, and the local ones that Compose recreates with it since they join its namespaces or
 /// volumes.
-fn with_joiners<'a>(plan: &Plan<'a>, name: &'a str) -> impl Iterator<Item = &'a str> {
+fn with_joining_services<'a>(plan: &Plan<'a>, name: &'a str) -> impl Iterator<Item = &'a str> {
     let local = plan.local.iter().copied();
-    let joiners = local.filter(move |local| plan.project.joins(local, name));
+    let joiners = local.filter(move |local| plan.project.joins_namespaces_of(local, name));
     joiners.chain([name])
 }
 
@@ -139,7 +141,7 @@ fn drawbacks_of<'a>(plan: &Plan<'a>, name: &'a str) -> Vec<(RecreateScope, Drawb
         let meaning = meanings.get(host.as_str());
         drawbacks.extend(match direct_callee(plan, host, target, meaning) {
             Some(callee) => detour_drawback(plan, name, host, callee),
-            None => wrong_link(plan, name, host, target, meaning)
+            None => wrong_link_scope(plan, name, host, target, meaning)
                 .map(|recreate| (recreate, Drawback::WrongLink(host.clone()))),
         });
     }
@@ -183,7 +185,7 @@ fn detour_drawback(
 ) -> Option<(RecreateScope, Drawback)> {
     let service = &plan.project.services[caller];
     let drawback = Drawback::Detour(callee.to_owned());
-    if service.depends_on.contains_key(callee) || service.mentions(host) {
+    if service.depends_on.contains_key(callee) || service.mentions_host(host) {
         return Some((RecreateScope::All, drawback));
     }
     // A database calls few services, so mention this only once for a stateful caller.
@@ -191,7 +193,7 @@ fn detour_drawback(
     is_news.then_some((RecreateScope::WithoutData, drawback))
 }
 
-fn wrong_link(
+fn wrong_link_scope(
     plan: &Plan<'_>,
     caller: &str,
     host: &str,
@@ -203,7 +205,7 @@ fn wrong_link(
         // A link without a target still hides the containers of other projects.
         return match (
             project.has_external_network(service),
-            service.mentions(host),
+            service.mentions_host(host),
         ) {
             (true, true) => Some(RecreateScope::All),
             (false, false) if !plan.doubles.contains(target) => None,
@@ -265,9 +267,9 @@ fn drawback_of_call(
 /// cached address becomes invalid. A new version of a local service does not count, because plain
 /// Compose has the same effect.
 fn loses_address(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
-    let double = link.and_then(|_| plan.container(&plan.adjacent_stand_in_name(callee)));
+    let double = link.and_then(|_| plan.newest_container(&plan.adjacent_stand_in_name(callee)));
     double
-        .or_else(|| plan.container(callee))
+        .or_else(|| plan.newest_container(callee))
         .is_some_and(|container| {
             container.is_running
                 && plan.recreated.contains_key(container.service.as_str())

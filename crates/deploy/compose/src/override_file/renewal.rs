@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Extra grace period for a stand-in to exit after its last caller.
-const GRACE_MARGIN: Duration = Duration::from_secs(5);
+const GRACE_PERIOD_MARGIN: Duration = Duration::from_secs(5);
 /// How long a container must run before Docker considers its restart successful.
 const RESTART_SUCCESS_TIME: Duration = Duration::from_secs(10);
 
@@ -44,7 +44,7 @@ pub(crate) fn image_of<'a>(plan: &Plan<'a>, name: &str) -> &'a str {
     let kept = plan
         .retained_container(name)
         .and_then(|container| container.image.as_deref());
-    kept.unwrap_or(image::NAME)
+    kept.unwrap_or(image::STAND_IN_IMAGE)
 }
 
 /// Whether any stand-in keeps an older image. If so, the current image may be unused and could be
@@ -55,7 +55,7 @@ pub fn keeps_older_image(plan: &Plan<'_>) -> bool {
 }
 
 pub(crate) fn has_older_image(plan: &Plan<'_>, name: &str) -> bool {
-    image_of(plan, name) != image::NAME
+    image_of(plan, name) != image::STAND_IN_IMAGE
 }
 
 /// The `stop_grace_period` of a stand-in.
@@ -87,5 +87,5 @@ fn new_grace_period(plan: &Plan<'_>) -> Duration {
         .services
         .values()
         .map(ComposeService::grace_period);
-    Duration::from_secs(periods.max().unwrap_or_default().as_secs()) + GRACE_MARGIN
+    Duration::from_secs(periods.max().unwrap_or_default().as_secs()) + GRACE_PERIOD_MARGIN
 }

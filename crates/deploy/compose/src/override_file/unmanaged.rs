@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use discovery::docker::project::{NAME, STAND_IN};
+use discovery::docker::project::{SERVICE_NAME_LABEL, STAND_IN_LABEL};
 use problem::Problem;
 
 use crate::{
@@ -46,8 +46,8 @@ pub fn mark_active_profile_services(
 
 /// Warns of the services that an active profile would start with plain Compose, and that no host
 /// runs.
-pub fn unnamed_in_profiles(plan: &Plan<'_>) -> Option<Problem> {
-    let mut names = plan.unplaced();
+pub fn unplaced_profile_services_warning(plan: &Plan<'_>) -> Option<Problem> {
+    let mut names = plan.unplaced_services();
     names.retain(|name| plan.project.services[*name].is_switched_on);
     (!names.is_empty()).then(|| {
         Problem::warning("compose", format!("no host runs {}", names.join(", ")))
@@ -99,29 +99,32 @@ pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
 /// Whether Compose reads the override file. `seen` is the project as the user's `up` sees it, and
 /// `meant` the project with the override file.
 pub fn is_override_read(seen: &Project, meant: &Project) -> bool {
-    fn role(service: &ComposeService) -> [Option<&str>; 2] {
-        [service.label(NAME), service.label(STAND_IN)]
+    fn role_labels(service: &ComposeService) -> [Option<&str>; 2] {
+        [
+            service.label(SERVICE_NAME_LABEL),
+            service.label(STAND_IN_LABEL),
+        ]
     }
     meant.services.iter().all(|(name, service)| {
         let other = seen.services.get(name);
-        other.is_some_and(|other| role(other) == role(service))
+        other.is_some_and(|other| role_labels(other) == role_labels(service))
     })
 }
 
 /// Returns the stateful services that `up` would start in `seen`, either unknown to the cluster or
 /// alongside another host's instance.
-pub fn unplanned_data<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
+pub fn unplanned_stateful_services<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
     let is_unplanned = |name: &str, service: &ComposeService| {
         let planned = plan.project.services.get(name);
         let is_started =
             service.profiles.is_empty() || planned.is_some_and(|planned| planned.is_switched_on);
         let is_elsewhere = planned.is_some() && plan.data_host(name).is_some();
         // A guest is not a cluster member, so the cluster never knows its services.
-        let is_in_order =
-            plan.local.contains(name) && (plan.cluster.is_guest || service.label(NAME).is_some());
+        let is_in_order = plan.local.contains(name)
+            && (plan.cluster.is_guest || service.label(SERVICE_NAME_LABEL).is_some());
         is_started
             && !is_in_order
-            && service.label(STAND_IN).is_none()
+            && service.label(STAND_IN_LABEL).is_none()
             && !seen.is_job(name)
             && (service.is_stateful() || (is_elsewhere && service.data_label() != Some(false)))
     };
@@ -191,7 +194,12 @@ pub fn similar_project_warnings(plan: &Plan<'_>) -> Vec<Problem> {
             let announced = announced.map(String::as_str);
             !other.is_removed()
                 && other.hostname != plan.cluster.hostname
-                && routes::is_counterpart(&qualified, &services, &other.name, announced)
+                && routes::may_be_same_compose_service(
+                    &qualified,
+                    &services,
+                    &other.name,
+                    announced,
+                )
         });
         let warning = other
             .map(|other| routes::other_project_problem(&qualified, &other.name, &other.hostname));

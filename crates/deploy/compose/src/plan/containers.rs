@@ -17,14 +17,14 @@ impl<'a> Plan<'a> {
     }
 
     /// The newest container of a service in the override file, which may be a stand-in.
-    pub fn container(&self, name: &str) -> Option<&'a LocalContainer> {
+    pub fn newest_container(&self, name: &str) -> Option<&'a LocalContainer> {
         let own = self.containers_of(name);
         own.max_by_key(|container| &container.created)
     }
 
     /// The newest container of a service, unless that is a stand-in.
     pub fn service_container(&self, name: &str) -> Option<&'a LocalContainer> {
-        self.container(name).filter(|own| !own.is_stand_in)
+        self.newest_container(name).filter(|own| !own.is_stand_in)
     }
 
     /// The container of a service that was removed by `sidecar down` or after it.
@@ -63,7 +63,9 @@ impl<'a> Plan<'a> {
                 } else {
                     is_started
                 };
-                if is_resumed && policy.suspended().as_ref() == Some(&container.restart_policy) {
+                if is_resumed
+                    && policy.without_restart_on_boot().as_ref() == Some(&container.restart_policy)
+                {
                     resumed.push((container, policy.clone()));
                 }
             }
@@ -73,21 +75,21 @@ impl<'a> Plan<'a> {
 
     /// The newest container of a service, if it keeps its role and its settings.
     pub(crate) fn retained_container(&self, name: &str) -> Option<&'a LocalContainer> {
-        self.container(name).filter(|container| {
+        self.newest_container(name).filter(|container| {
             !container.is_unmanaged() && !self.is_moving(name) && !self.recreated.contains_key(name)
         })
     }
 
     /// Whether a stand-in takes the place of the service's container, or the reverse.
     pub(crate) fn is_moving(&self, name: &str) -> bool {
-        self.container(name)
-            .is_some_and(|container| container.is_stand_in == self.is_here(name))
+        self.newest_container(name)
+            .is_some_and(|container| container.is_stand_in == self.runs_here(name))
     }
 
     /// The persistence of a service's present container; stateless if none stays on this host.
     pub(crate) fn persistence(&self, name: &str) -> Persistence {
-        match self.container(name) {
-            Some(container) if !container.is_stand_in && self.is_here(name) => {
+        match self.newest_container(name) {
+            Some(container) if !container.is_stand_in && self.runs_here(name) => {
                 self.project.services[name].persistence(container.anonymous_volume.is_some())
             }
             _ => Persistence::Stateless,
@@ -107,7 +109,7 @@ impl<'a> Plan<'a> {
                 },
             };
             // The worker label would hide a health check that the user has added.
-            let is_worker = guesses.is_worker && !self.project.services[name].has_check();
+            let is_worker = guesses.is_worker && !self.project.services[name].has_health_check();
             self.placement.guesses.insert(
                 name.to_owned(),
                 InferredSettings {

@@ -10,18 +10,18 @@ use sys::text::format_list;
 
 use crate::{
     plan::Plan,
-    project::{ComposeService, is_in_host_name},
+    project::{ComposeService, is_hostname_char},
 };
 
 const FTP_PORT: u16 = 21;
 /// Substrings of flags and variables that list a cluster's members.
-const CLUSTER_WORDS: [&str; 11] = [
+const CLUSTERING_KEYWORDS: [&str; 11] = [
     "cluster", "join", "master", "node", "peer", "quorum", "replica", "routes", "seed", "sentinel",
     "slave",
 ];
 /// Substrings of variable names that list the proxies whose `X-Forwarded-For` an application
 /// trusts.
-const TRUSTED_PROXY_WORDS: [[&str; 2]; 6] = [
+const TRUSTED_PROXY_KEYWORDS: [[&str; 2]; 6] = [
     ["TRUST", "PROX"],
     ["KNOWN", "PROX"],
     ["INTERNAL", "PROX"],
@@ -30,13 +30,13 @@ const TRUSTED_PROXY_WORDS: [[&str; 2]; 6] = [
     ["PROXY", "WHITELIST"],
 ];
 /// Advice on how to bypass stand-ins.
-const DIRECT_ADVICE: &str =
+const BYPASS_STAND_IN_ADVICE: &str =
     "run it on the same host as its clients, with the label SidecarDirect=true";
 
-pub fn notes(plan: &Plan<'_>) -> Vec<String> {
+pub fn multi_host_notes(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::from_iter(allow_list_note(plan));
     notes.extend(clustering_note(plan));
-    for name in plan.names().filter(|name| plan.is_active(name)) {
+    for name in plan.service_names().filter(|name| plan.is_active(name)) {
         notes.extend(passive_ftp_note(plan, name));
         notes.extend(host_network_note(plan, name));
     }
@@ -49,14 +49,14 @@ pub fn trusted_proxy_note(plan: &Plan<'_>, name: &str) -> Option<String> {
     let project = plan.project;
     for (variable, value) in &project.services[name].environment {
         let upper_case = variable.to_uppercase();
-        let is_trust_list = TRUSTED_PROXY_WORDS
+        let is_trust_list = TRUSTED_PROXY_KEYWORDS
             .iter()
             .any(|words| words.iter().all(|word| upper_case.contains(word)));
         if !is_trust_list {
             continue;
         }
         let value = value.as_str().unwrap_or_default();
-        let words = Vec::from_iter(value.split(|char| !is_in_host_name(char)));
+        let words = Vec::from_iter(value.split(|char| !is_hostname_char(char)));
         for proxy in project.callees(name) {
             let is_trusted = project
                 .host_names(proxy)
@@ -67,7 +67,7 @@ pub fn trusted_proxy_note(plan: &Plan<'_>, name: &str) -> Option<String> {
                     "{name} trusts {proxy} by name in {variable}, but connections through sidecar \
                      come from another address, so {name} will not see the visitors' addresses. \
                      Run both on one host, and {}.",
-                    plan.advice().direct_setting()
+                    plan.fix_wording().direct_setting()
                 ));
             }
         }
@@ -96,7 +96,7 @@ fn allow_list_note(plan: &Plan<'_>) -> Option<String> {
     (!callers.is_empty()).then(|| {
         format!(
             "Connections through sidecar come from the network's gateway, not from the fixed \
-             address of {}. If a service has an IP allow list, add the gateway, or {DIRECT_ADVICE}.",
+             address of {}. If a service has an IP allow list, add the gateway, or {BYPASS_STAND_IN_ADVICE}.",
             format_list(callers)
         )
     })
@@ -152,9 +152,11 @@ fn names_as_peer(service: &ComposeService, host: &str) -> bool {
         .any(|setting| {
             let context = setting.replace(host, "").to_lowercase();
             setting
-                .split(|char| !is_in_host_name(char))
+                .split(|char| !is_hostname_char(char))
                 .any(|word| word == host)
-                && CLUSTER_WORDS.iter().any(|word| context.contains(word))
+                && CLUSTERING_KEYWORDS
+                    .iter()
+                    .any(|word| context.contains(word))
         })
 }
 
@@ -171,7 +173,7 @@ fn passive_ftp_note(plan: &Plan<'_>, name: &str) -> Option<String> {
     (is_ftp && is_behind_stand_in(plan, name)).then(|| {
         format!(
             "{name} looks like an FTP server, and passive transfers fail through sidecar's proxy. \
-             If the project's services use it, {DIRECT_ADVICE}."
+             If the project's services use it, {BYPASS_STAND_IN_ADVICE}."
         )
     })
 }

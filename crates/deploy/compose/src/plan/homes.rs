@@ -9,7 +9,7 @@ use crate::project::{MountSource, mount::Persistence, servers::RemovedService};
 impl<'a> Plan<'a> {
     /// Returns a service's recorded home (the host that holds its data), unless the service has no
     /// data any more.
-    pub fn home(&self, name: &str) -> Option<&'a Home> {
+    pub fn data_home(&self, name: &str) -> Option<&'a Home> {
         let home = self.home_record(name)?;
         let service = &self.project.services[name];
         let is_without_data = |instance: &Instance| {
@@ -22,10 +22,10 @@ impl<'a> Plan<'a> {
         (service.persistence(may_have_volume) == Persistence::Stateful).then_some(home)
     }
 
-    /// Like [`Plan::home`], but only if the home is another host and the service would have
+    /// Like [`Plan::data_home`], but only if the home is another host and the service would have
     /// separate data here.
     pub fn home_elsewhere(&self, name: &str) -> Option<&'a Home> {
-        let home = self.home(name).filter(|_| self.is_announced(name))?;
+        let home = self.data_home(name).filter(|_| self.is_announced(name))?;
         (home.host != self.cluster.hostname).then_some(home)
     }
 
@@ -37,7 +37,7 @@ impl<'a> Plan<'a> {
     /// Returns the instances on other hosts that have their own copy of the service's data. Returns
     /// none if this host is the home (the holder of the current data). Without a recorded home, the
     /// oldest instance's host counts as the home.
-    pub fn other_copies(&self, name: &str) -> Vec<&'a Instance> {
+    pub fn remote_instances_with_other_data(&self, name: &str) -> Vec<&'a Instance> {
         if self.cluster.is_guest {
             return Vec::new();
         }
@@ -45,7 +45,7 @@ impl<'a> Plan<'a> {
         let is_copy =
             |other: &&Instance| service.persistence(has_data(other)) == Persistence::Stateful;
         let copies = self.remote_instances(name).filter(is_copy);
-        if let Some(home) = self.home(name) {
+        if let Some(home) = self.data_home(name) {
             return copies
                 .filter(|_| home.host != self.cluster.hostname)
                 .collect();
@@ -61,7 +61,7 @@ impl<'a> Plan<'a> {
     /// The other host that has the data of a service: its home, or else the host on which it was
     /// last seen with data.
     pub fn data_host(&self, name: &str) -> Option<&str> {
-        if let Some(home) = self.home(name) {
+        if let Some(home) = self.data_home(name) {
             return Some(&*home.host).filter(|host| *host != self.cluster.hostname);
         }
         // If no running instance has data, ignore what an earlier release or agent classified as
@@ -73,7 +73,7 @@ impl<'a> Plan<'a> {
         // `sidecar down --volumes` deletes the data, but the removed instance's catalog record and
         // a stand-in's `data_host` may still name that host.
         let has_deleted = |host: &str| {
-            let inventory = self.cluster.inventories.of(host);
+            let inventory = self.cluster.inventories.for_host(host);
             inventory.is_some_and(|inventory| !self.is_in_inventory(name, inventory))
         };
         let is_deleted = |record: &Instance| record.is_removed() && has_deleted(&record.hostname);
@@ -132,7 +132,7 @@ impl<'a> Plan<'a> {
         // belong to any service.
         let may_be_own = |volume: &String| {
             let source = MountSource::Volume(volume.clone());
-            let is_spare = inventory.services.is_empty() && !project.mounts(&source);
+            let is_spare = inventory.services.is_empty() && !project.is_mounted(&source);
             service.data_mounts().any(|mount| {
                 mount.real_source.as_ref() == Some(&source) || (is_spare && mount.is_named_volume())
             })

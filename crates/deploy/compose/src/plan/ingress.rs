@@ -5,7 +5,7 @@
 //! service. The ingress is a stand-in that deploys do not replace.
 
 use discovery::{
-    docker::project::{INGRESS, PORTS_MAX},
+    docker::project::{INGRESS_LABEL, NAMED_PORTS_MAX},
     parse_bool,
 };
 
@@ -24,12 +24,12 @@ impl Plan<'_> {
 
     /// Whether this host has the container of an ingress, wanted or not.
     pub fn has_ingress_container(&self, name: &str) -> bool {
-        self.container(&self.ingress_name(name))
+        self.newest_container(&self.ingress_name(name))
             .is_some_and(|container| container.is_stand_in)
     }
 
     pub(crate) fn asks_for_ingress(&self, name: &str) -> bool {
-        let label = self.project.services[name].label(INGRESS);
+        let label = self.project.services[name].label(INGRESS_LABEL);
         label.and_then(parse_bool) == Some(true)
     }
 
@@ -59,10 +59,13 @@ impl Plan<'_> {
             format!(
                 "{name} has `network_mode: {mode}`, but must be in one of the project's networks"
             )
-        } else if count > PORTS_MAX {
-            format!("{name} has {count} ports, and sidecar forwards at most {PORTS_MAX}")
+        } else if count > NAMED_PORTS_MAX {
+            format!("{name} has {count} ports, and sidecar forwards at most {NAMED_PORTS_MAX}")
         } else {
-            let port = service.ports.iter().find(|port| port.key().is_none())?;
+            let port = service
+                .ports
+                .iter()
+                .find(|port| port.port_key().is_none())?;
             let (number, protocol) = (port.target, port.protocol());
             format!("{name} publishes {number}/{protocol}, and sidecar forwards only TCP and UDP")
         })

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     plan::Plan,
-    project::targets::{alias, by_name_target, split_link},
+    project::targets::{by_name_target, split_link, target_alias},
 };
 
 /// What a hostname resolves to for one caller.
@@ -35,7 +35,7 @@ pub(crate) fn name_resolutions<'a>(
     let mut meanings = BTreeMap::<&str, NameResolution<'_>>::new();
     for (callee, other) in &project.services {
         if other.networks.keys().any(|network| is_shared(network)) && !project.is_job(callee) {
-            for name in project.names_in(callee, is_shared) {
+            for name in project.dns_names_in(callee, is_shared) {
                 meanings.entry(name).or_default().services.insert(callee);
             }
         }
@@ -47,7 +47,7 @@ pub(crate) fn name_resolutions<'a>(
             _ if !services.is_subset(&callees) => None,
             _ if services
                 .iter()
-                .all(|callee| has_named_targets(plan, callee)) =>
+                .all(|callee| has_by_name_aliases(plan, callee)) =>
             {
                 Some(by_name_target(name))
             }
@@ -68,8 +68,8 @@ pub(crate) fn name_resolutions<'a>(
 }
 
 /// The `external_links` of a local service or tool.
-pub(crate) fn links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String> {
-    let link = |name: &str, target: &str| format!("{}:{name}", alias(target));
+pub(crate) fn external_links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String> {
+    let link = |name: &str, target: &str| format!("{}:{name}", target_alias(target));
     if let Some(container) = plan.retained_container(caller) {
         return container
             .links
@@ -85,10 +85,14 @@ pub(crate) fn links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String> {
 
 /// The aliases in one network by which links find a service.
 pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<String> {
-    let mut aliases = vec![alias(name)];
-    if has_named_targets(plan, name) {
-        let names = plan.project.names_in(name, |other| other == network);
-        aliases.extend(names.into_iter().map(|name| alias(&by_name_target(name))));
+    let mut aliases = vec![target_alias(name)];
+    if has_by_name_aliases(plan, name) {
+        let names = plan.project.dns_names_in(name, |other| other == network);
+        aliases.extend(
+            names
+                .into_iter()
+                .map(|name| target_alias(&by_name_target(name))),
+        );
     }
     aliases
 }
@@ -96,7 +100,7 @@ pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<St
 /// Whether links point to the stand-in that replaces a remote service, rather than to a separate
 /// stand-in beside it. That is the case on a guest machine, and for a stand-in from version 0.4.0,
 /// whose address callers may have cached.
-pub(crate) fn is_linked_in_place(plan: &Plan<'_>, name: &str) -> bool {
+pub(crate) fn links_to_replacing_stand_in(plan: &Plan<'_>, name: &str) -> bool {
     let has_target = plan
         .retained_container(name)
         .is_some_and(|container| container.targets.contains(name));
@@ -108,13 +112,13 @@ pub(crate) fn is_linked_in_place(plan: &Plan<'_>, name: &str) -> bool {
 pub(crate) fn called_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
     match plan.doubles.contains(name) {
         true => Some(plan.adjacent_stand_in_name(name)),
-        false => is_linked_in_place(plan, name).then(|| name.to_owned()),
+        false => links_to_replacing_stand_in(plan, name).then(|| name.to_owned()),
     }
 }
 
 /// Whether a service's stand-in has the `NAME.by-name` aliases. A 0.4.0 container is not recreated
 /// just to add them.
-fn has_named_targets(plan: &Plan<'_>, name: &str) -> bool {
+fn has_by_name_aliases(plan: &Plan<'_>, name: &str) -> bool {
     let container = match plan.doubles.contains(name) {
         true => plan.retained_container(&plan.adjacent_stand_in_name(name)),
         false => plan.retained_container(name),

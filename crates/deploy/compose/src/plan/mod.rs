@@ -28,17 +28,17 @@ use discovery::docker::inventory::Inventory;
 use docker::EngineKind;
 use problem::Problem;
 
-use self::links::is_linked_in_place;
+use self::links::links_to_replacing_stand_in;
 pub use self::placement::{Placement, StandInPlacement};
 use crate::{
     options::Stage,
     project::{LocalContainer, MountRecord, Project, storage::upsert_record},
-    rules::{FixWording, order::reachable},
+    rules::{FixWording, order::reachable_from},
 };
 
 /// Maximum length of all names in [`Placement::announced`]. Every record of the project carries
 /// them.
-const ANNOUNCED_BYTES_MAX: usize = 256;
+const ANNOUNCED_NAMES_BYTES_MAX: usize = 256;
 
 /// The cluster, as this host's agent knows it.
 #[derive(Debug, Default)]
@@ -186,7 +186,7 @@ impl<'a> Plan<'a> {
             },
             previous,
         };
-        plan.find_tools();
+        plan.classify_one_off_services();
         for name in names() {
             if plan.local.contains(name) && plan.previous.copies.contains(name) {
                 plan.placement.copies.insert(name.to_owned());
@@ -194,22 +194,22 @@ impl<'a> Plan<'a> {
             if plan.is_direct(name) || plan.previous.direct.contains(name) {
                 plan.placement.direct.insert(name.to_owned());
             }
-            if !plan.is_here(name)
+            if !plan.runs_here(name)
                 && !plan.remote_tools.contains_key(name)
-                && plan.successor(name).is_none()
-                && let Some(stand_in) = plan.stand_in(name)
+                && plan.superseding_service(name).is_none()
+                && let Some(stand_in) = plan.plan_stand_in(name)
             {
                 plan.placement.stand_ins.insert(name.to_owned(), stand_in);
             }
         }
-        plan.choose_doubles();
+        plan.choose_adjacent_stand_ins();
         plan.infer_settings();
         plan
     }
 
     /// Sets the proxy mode `http` for services that move to this host and have that mode on all
     /// other hosts, so that a move does not change the mode.
-    pub fn inherit_modes(&mut self) {
+    pub fn inherit_proxy_modes(&mut self) {
         for name in &self.local {
             let mut others = self.remote_instances(name).peekable();
             let is_http = others.peek().is_some() && others.all(|other| other.mode == Mode::Http);
@@ -220,7 +220,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    pub(crate) fn choose_doubles(&mut self) {
+    pub(crate) fn choose_adjacent_stand_ins(&mut self) {
         if self.cluster.is_guest {
             return;
         }
@@ -230,10 +230,12 @@ impl<'a> Plan<'a> {
             // A stateful container may keep its link to a direct service, and a rollback may
             // restore an old container.
             let may_be_linked = !self.is_direct(name)
-                || self.container(&self.adjacent_stand_in_name(name)).is_some();
+                || self
+                    .newest_container(&self.adjacent_stand_in_name(name))
+                    .is_some();
             if has_container
                 && may_be_linked
-                && !is_linked_in_place(self, name)
+                && !links_to_replacing_stand_in(self, name)
                 && self.has_caller(name)
             {
                 self.doubles.insert(name);
@@ -245,7 +247,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether a service itself runs on this host, as a local service or as a tool.
-    pub(crate) fn is_here(&self, name: &str) -> bool {
+    pub(crate) fn runs_here(&self, name: &str) -> bool {
         self.local.contains(name) || self.tools.contains(name)
     }
 
@@ -282,22 +284,22 @@ impl<'a> Plan<'a> {
 
     /// Returns the name of the extra stand-in through which local callers reach a service.
     pub fn adjacent_stand_in_name(&self, name: &str) -> String {
-        self.added_name(name, "stand-in")
+        self.helper_service_name(name, "stand-in")
     }
 
     /// Name of the stand-in that publishes the ports of a service with the label `SidecarIngress`.
     pub fn ingress_name(&self, name: &str) -> String {
-        self.added_name(name, "ingress")
+        self.helper_service_name(name, "ingress")
     }
 
     /// Whether a service is a job that runs here, and takes its lock first.
-    pub fn takes_lock(&self, name: &str) -> bool {
-        self.cluster.has_locks && self.is_here(name) && self.project.is_job(name)
+    pub fn is_locked_job(&self, name: &str) -> bool {
+        self.cluster.has_locks && self.runs_here(name) && self.project.is_job(name)
     }
 
     /// Name of the service that waits for the lock of a job.
     pub fn lock_name(&self, job: &str) -> String {
-        self.added_name(job, "lock")
+        self.helper_service_name(job, "lock")
     }
 
     pub(crate) fn is_first_run(&self) -> bool {
@@ -305,7 +307,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Name of a service that the override file adds for another.
-    pub(crate) fn added_name(&self, name: &str, suffix: &str) -> String {
+    pub(crate) fn helper_service_name(&self, name: &str, suffix: &str) -> String {
         let mut added = format!("{name}-{suffix}");
         while self.project.services.contains_key(&added) {
             added.push_str("-2");
@@ -316,20 +318,23 @@ impl<'a> Plan<'a> {
     /// Whether a service starts even if its profiles are inactive: the user chose it, or a local
     /// service that starts requires it. An optional job in an inactive profile counts as local, but
     /// does not start.
-    pub fn is_wanted(&self, name: &str) -> bool {
+    pub fn starts_regardless_of_profile(&self, name: &str) -> bool {
         let services = &self.project.services;
         let dependants = |name| {
-            let requires =
-                move |local: &&str| services[*local].requirements().any(|own| own == name);
+            let requires = move |local: &&str| {
+                services[*local]
+                    .required_dependencies()
+                    .any(|own| own == name)
+            };
             self.local.iter().copied().filter(requires)
         };
         let is_placed = |name: &str| self.placement.services.contains(name);
         let starts = |name: &str| is_placed(name) || services[name].is_enabled();
-        is_placed(name) || reachable(name, dependants).into_iter().any(starts)
+        is_placed(name) || reachable_from(name, dependants).into_iter().any(starts)
     }
 
     /// The services of the project that no host runs, as after a commit that has added one.
-    pub fn unplaced(&self) -> Vec<&'a str> {
+    pub fn unplaced_services(&self) -> Vec<&'a str> {
         let names = self.project.services.keys();
         let is_unplaced = |name: &&'a str| {
             let service = &self.project.services[*name];
@@ -338,7 +343,7 @@ impl<'a> Plan<'a> {
             is_visible
                 && self.is_active(name)
                 && service.replicas() > 0
-                && !self.is_here(name)
+                && !self.runs_here(name)
                 && !self.runs_elsewhere(name)
                 && !self.may_have_finished(name)
         };
@@ -373,12 +378,12 @@ impl<'a> Plan<'a> {
     }
 
     /// The names of all services in the user's files.
-    pub fn names(&self) -> impl Iterator<Item = &'a String> + use<'a> {
+    pub fn service_names(&self) -> impl Iterator<Item = &'a String> + use<'a> {
         self.project.services.keys()
     }
 
     /// Decides the stand-in for a remote service. Returns `None` if nothing on this host needs one.
-    fn stand_in(&self, name: &'a str) -> Option<StandInPlacement> {
+    fn plan_stand_in(&self, name: &'a str) -> Option<StandInPlacement> {
         let (project, service) = (self.project, &self.project.services[name]);
         let is_awaited = self
             .callers()
@@ -415,7 +420,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns the helper that words suggested fixes for the command that the user ran.
-    pub fn advice(&self) -> FixWording {
+    pub fn fix_wording(&self) -> FixWording {
         FixWording::for_stage(self.stage.as_ref())
     }
 }
@@ -472,7 +477,7 @@ fn announced_services(project: &Project, previous: &Placement) -> BTreeSet<Strin
     let (mut names, mut bytes) = (BTreeSet::new(), 0);
     for name in project.services.keys() {
         bytes += name.len() + 1;
-        if bytes <= ANNOUNCED_BYTES_MAX {
+        if bytes <= ANNOUNCED_NAMES_BYTES_MAX {
             names.insert(name.clone());
         }
     }

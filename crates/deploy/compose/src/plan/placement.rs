@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Prefix of the line that holds the placement. Later formats must still read this one.
-const PLACEMENT_PREFIX: &str = "# sidecar-compose-1: ";
+const PLACEMENT_LINE_PREFIX: &str = "# sidecar-compose-1: ";
 
 /// The decisions of one run. The next run keeps as many as it can, since Compose recreates each
 /// container whose settings change.
@@ -119,7 +119,7 @@ impl Placement {
     pub fn from_override_file(text: &str) -> Option<Self> {
         let placement = text
             .lines()
-            .find_map(|line| line.strip_prefix(PLACEMENT_PREFIX))?;
+            .find_map(|line| line.strip_prefix(PLACEMENT_LINE_PREFIX))?;
         sys::json::decode(placement).ok()
     }
 
@@ -212,7 +212,7 @@ impl Placement {
         })
     }
 
-    pub fn header(&self) -> String {
+    pub fn override_file_header(&self) -> String {
         let name = if self.sets_name {
             format!("name: {:?}\n", self.project)
         } else {
@@ -220,7 +220,7 @@ impl Placement {
         };
         format!(
             "{OVERRIDE_HEADER} for this host. Do not edit or commit it.\n\
-             # Run the command again after each change of the project.\n{PLACEMENT_PREFIX}{}\n{name}",
+             # Run the command again after each change of the project.\n{PLACEMENT_LINE_PREFIX}{}\n{name}",
             sys::json::encode_text(self)
         )
     }

@@ -12,17 +12,17 @@
 
 use std::collections::BTreeSet;
 
-use crate::{plan::Plan, rules::order::reachable};
+use crate::{plan::Plan, rules::order::reachable_from};
 
 impl<'a> Plan<'a> {
     /// Whether a service counts as part of the running project. One in a profile may never run.
     pub fn is_active(&self, name: &str) -> bool {
-        self.is_in_use(name) || (self.was_active(name) && self.successor(name).is_none())
+        self.is_in_use(name) || (self.was_active(name) && self.superseding_service(name).is_none())
     }
 
     /// Returns the service that took over one of this service's hostnames, as after switching from
     /// the profile `cpu` to `gpu`. A stand-in for the old service would get half of the calls.
-    pub fn successor(&self, name: &str) -> Option<&'a str> {
+    pub fn superseding_service(&self, name: &str) -> Option<&'a str> {
         if self.is_in_use(name) || !self.was_active(name) {
             return None;
         }
@@ -32,7 +32,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Sorts the one-off commands into local tools and those that need another host.
-    pub(crate) fn find_tools(&mut self) {
+    pub(crate) fn classify_one_off_services(&mut self) {
         let commands = self.one_off_services();
         self.tools.clone_from(&commands);
         while let Some((name, needed)) = self
@@ -70,7 +70,7 @@ impl<'a> Plan<'a> {
 
     fn is_in_use(&self, name: &str) -> bool {
         let service = &self.project.services[name];
-        service.is_enabled() || self.is_wanted(name) || self.runs_elsewhere(name)
+        service.is_enabled() || self.starts_regardless_of_profile(name) || self.runs_elsewhere(name)
     }
 
     /// Whether a service was active before. It then stays active, because Compose replaces only the
@@ -78,7 +78,7 @@ impl<'a> Plan<'a> {
     fn was_active(&self, name: &str) -> bool {
         let stand_in = self.previous.stand_ins.get(name);
         // A running container with link aliases does not count, because it may be a one-off tool.
-        let has_container = self.container(name).is_some_and(|container| {
+        let has_container = self.newest_container(name).is_some_and(|container| {
             container.is_running
                 && (container.is_stand_in
                     || (container.targets.is_empty() && self.previous.doubled.contains(name)))
@@ -95,7 +95,7 @@ impl<'a> Plan<'a> {
         commands.retain(|name| {
             let is_server = || {
                 project.services[*name].runs_forever()
-                    && (project.is_called(name) || self.has_other_volume(name))
+                    && (project.is_called(name) || self.has_unshared_volume(name))
             };
             !self.local.contains(name)
                 && !self.is_in_use(name)
@@ -106,10 +106,10 @@ impl<'a> Plan<'a> {
         });
         let depends_on = |name: &str| project.services[name].depends_on.keys().map(String::as_str);
         let servers = self
-            .names()
+            .service_names()
             .filter(|name| !commands.contains(name.as_str()));
         let needed = servers.flat_map(|server| {
-            reachable(server, |name| {
+            reachable_from(server, |name| {
                 depends_on(name).filter(|other| commands.contains(other))
             })
         });
@@ -121,16 +121,17 @@ impl<'a> Plan<'a> {
     fn is_referenced_by_address(&self, name: &str) -> bool {
         let (project, hosts) = (self.project, self.project.host_names(name));
         let mut others = project.callees(name).map(|other| &project.services[other]);
-        self.container(name).is_none_or(|own| own.is_stand_in)
+        self.newest_container(name)
+            .is_none_or(|own| own.is_stand_in)
             && others.any(|other| hosts.iter().any(|host| other.uses_as_address(host)))
     }
 
     /// The service on whose host a command has to run; `None` if this host has all that it uses.
     fn required_remote_service(&self, name: &'a str, commands: &BTreeSet<&str>) -> Option<&'a str> {
-        let (project, has_other_volume) = (self.project, self.has_other_volume(name));
+        let (project, has_other_volume) = (self.project, self.has_unshared_volume(name));
         let is_missing = |other: &&str| {
             let is_required = project.services[name]
-                .requirements()
+                .required_dependencies()
                 .any(|required| required == *other);
             let may_own_files =
                 self.is_active(other) || (has_other_volume && !commands.contains(other));
@@ -138,14 +139,17 @@ impl<'a> Plan<'a> {
                 || (may_own_files && !project.shared_resources(name, other).is_empty())
         };
         let others = project.service_names();
-        match others.filter(|other| !self.is_here(other)).find(is_missing) {
+        match others
+            .filter(|other| !self.runs_here(other))
+            .find(is_missing)
+        {
             Some(other) => Some(self.remote_tools.get(other).copied().unwrap_or(other)),
             None => (has_other_volume && self.data_host(name).is_some()).then_some(name),
         }
     }
 
     /// Whether a service has a named volume that no local service mounts.
-    pub fn has_other_volume(&self, name: &str) -> bool {
+    pub fn has_unshared_volume(&self, name: &str) -> bool {
         let project = self.project;
         let local = || {
             self.local

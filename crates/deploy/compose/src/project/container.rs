@@ -11,9 +11,12 @@ use api_types::selection::short_id;
 use catalog::Timestamp;
 use discovery::{
     docker::{
-        compose::SERVICE,
-        placement::FILES,
-        project::{ACCEPTED_COPY, DATA, DIRECT, NAME, SERVICES, STAND_IN},
+        compose::SERVICE_LABEL,
+        placement::CONFIG_FILES_LABEL,
+        project::{
+            DATA_LABEL, DATA_LABEL_COPY_VALUE, DIRECT_LABEL, SERVICE_NAME_LABEL, SERVICES_LABEL,
+            STAND_IN_LABEL,
+        },
     },
     parse_bool,
 };
@@ -28,7 +31,7 @@ use crate::project::{
 
 /// Compose starts a container within this time of creating it. A later start time reveals a manual
 /// restart or a reboot, which Docker's restart count omits.
-const FIRST_START_DELAY: Duration = Duration::from_secs(20);
+const FIRST_START_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// A container of the project on this host, running or not.
 #[derive(Debug, Clone, Default)]
@@ -123,16 +126,16 @@ impl LocalContainer {
         Self {
             id: short_id(&container.id).to_owned(),
             name: container.name().to_owned(),
-            service: label(SERVICE).to_owned(),
+            service: label(SERVICE_LABEL).to_owned(),
             number: label("com.docker.compose.container-number").to_owned(),
-            is_stand_in: config.label(STAND_IN).is_some(),
+            is_stand_in: config.label(STAND_IN_LABEL).is_some(),
             is_running: state.running,
             status: state.status.clone(),
             exit_code: state.exit_code,
             is_out_of_memory: state.exit_code != 0 && state.is_out_of_memory == Some(true),
             has_started_once: container.restart_count == 0
                 && parse_docker_time(&state.started_at)
-                    .is_some_and(|at| at.since(created) < FIRST_START_DELAY),
+                    .is_some_and(|at| at.since(created) < FIRST_START_DELAY_MAX),
             restarts: container.restart_count,
             restart_policy: container.restart_policy(),
             health: state.health.status,
@@ -143,19 +146,25 @@ impl LocalContainer {
             check_label: config.label("HealthCheck").map(str::to_owned),
             process: state.pid,
             has_host_network: container.has_host_network(),
-            exposed: container.exposed_ports().filter_map(tcp_port).collect(),
+            exposed: container
+                .exposed_ports()
+                .filter_map(parse_tcp_port)
+                .collect(),
             published: container
                 .published_ports()
-                .filter_map(|(port, _)| tcp_port(port))
+                .filter_map(|(port, _)| parse_tcp_port(port))
                 .collect(),
-            host_ports: container.published_ports().filter_map(host_port).collect(),
+            host_ports: container
+                .published_ports()
+                .filter_map(format_host_port)
+                .collect(),
             image_id: container.image.clone(),
             has_writable_mount: mounts
                 .iter()
                 .any(|mount| mount.is_data_volume() || mount.is_writable_bind()),
             records: mounts
                 .iter()
-                .filter_map(|mount| mount_record(label(SERVICE), mount, created))
+                .filter_map(|mount| mount_record(label(SERVICE_LABEL), mount, created))
                 .collect(),
             path_variables: path_variables(&config.env),
             variables: variable_digests(&config.env),
@@ -170,14 +179,17 @@ impl LocalContainer {
                 .iter()
                 .find(|mount| mount.is_data_volume() && mount.is_anonymous())
                 .map(|mount| mount.name.clone()),
-            has_labels: config.label(NAME).is_some(),
-            announced: label(SERVICES)
+            has_labels: config.label(SERVICE_NAME_LABEL).is_some(),
+            announced: label(SERVICES_LABEL)
                 .split_terminator(',')
                 .map(str::to_owned)
                 .collect(),
-            is_accepted_copy: label(DATA) == ACCEPTED_COPY,
+            is_accepted_copy: label(DATA_LABEL) == DATA_LABEL_COPY_VALUE,
             created: container.created.clone(),
-            files: label(FILES).split(',').map(PathBuf::from).collect(),
+            files: label(CONFIG_FILES_LABEL)
+                .split(',')
+                .map(PathBuf::from)
+                .collect(),
             hash: label("com.docker.compose.config-hash").to_owned(),
             image: config.image.clone(),
             entrypoint: config.entrypoint.clone(),
@@ -192,7 +204,7 @@ impl LocalContainer {
             addresses: networks.addresses().collect(),
             fixed_addresses,
             is_http: label("ProxyMode") == "http",
-            is_direct: parse_bool(label(DIRECT)) == Some(true),
+            is_direct: parse_bool(label(DIRECT_LABEL)) == Some(true),
             stop_timeout: config
                 .stop_timeout
                 .and_then(|seconds| seconds.try_into().ok())
@@ -244,11 +256,11 @@ impl LocalContainer {
 }
 
 /// Parses `80/tcp`, or `80` as Compose may pass it on.
-fn tcp_port(text: &str) -> Option<u16> {
+fn parse_tcp_port(text: &str) -> Option<u16> {
     text.trim_end_matches("/tcp").parse().ok()
 }
 
-fn host_port((port, published): (&str, &str)) -> Option<String> {
+fn format_host_port((port, published): (&str, &str)) -> Option<String> {
     let protocol = port.split_once('/').map_or("tcp", |(_, protocol)| protocol);
     (!["", "0"].contains(&published)).then(|| format!("{published}/{protocol}"))
 }

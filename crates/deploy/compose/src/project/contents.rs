@@ -13,21 +13,21 @@ use catalog::Timestamp;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::{
-    files::tree::{is_placeholder, sample},
+    files::tree::{is_placeholder, sample_data_entries},
     project::storage::{FileState, MountContents, MountSource},
 };
 
 /// Maximum number of entries that are read. A larger volume counts as filled.
-const ENTRIES_MAX: usize = 10_000;
+const SCANNED_ENTRIES_MAX: usize = 10_000;
 const TAR_BLOCK_BYTES: usize = 512;
 /// Extensions of the files that log rotation compresses.
-const ROTATED_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
+const ROTATED_LOG_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
 
 /// Whether a volume's tar archive contains a file. A truncated archive is an error. Only containers
 /// write to a volume, so unlike in a project directory, a `.git` or `.env` counts as data.
 pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io::Result<bool> {
     let mut header = [0; TAR_BLOCK_BYTES];
-    for _ in 0..ENTRIES_MAX {
+    for _ in 0..SCANNED_ENTRIES_MAX {
         archive.read_exact(&mut header).await?;
         if header == [0; TAR_BLOCK_BYTES] {
             return Ok(false);
@@ -107,7 +107,7 @@ pub fn is_named_for_logs(path: &Path) -> bool {
 pub(crate) fn has_only_logs(root: &Path) -> bool {
     let is_log = |path: &Path| {
         let extension = path.extension().unwrap_or_default();
-        if ROTATED_EXTENSIONS
+        if ROTATED_LOG_EXTENSIONS
             .iter()
             .any(|rotated| extension == *rotated)
         {
@@ -136,7 +136,7 @@ fn ends_with_newline(mut file: File) -> bool {
 }
 
 fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Result<()> {
-    for entry in sample(root, ENTRIES_MAX) {
+    for entry in sample_data_entries(root, SCANNED_ENTRIES_MAX) {
         let (path, metadata) = entry?;
         if !metadata.is_dir() && (path != root || metadata.len() > 0) {
             visit(&path, &metadata);

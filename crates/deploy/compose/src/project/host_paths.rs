@@ -6,7 +6,7 @@ use std::path::Path;
 use super::{ComposeService, MountRole, ServiceMount, contents::is_named_for_logs};
 
 /// The files that describe the host itself.
-const IDENTITY_FILES: [&str; 11] = [
+const HOST_IDENTITY_FILES: [&str; 11] = [
     "certs/ca-certificates.crt",
     "group",
     "hostname",
@@ -65,7 +65,7 @@ impl ComposeService {
             MountRole::System if !path.starts_with("/etc") => true,
             _ => {
                 (is_monitor && !path.is_file())
-                    || IDENTITY_FILES.iter().any(|name| path.ends_with(name))
+                    || HOST_IDENTITY_FILES.iter().any(|name| path.ends_with(name))
                     || STANDARD_DIRECTORIES
                         .iter()
                         .any(|directory| path == Path::new(directory))

@@ -20,7 +20,7 @@ use std::{
 
 use catalog::Protocol;
 use discovery::{
-    docker::project::{DATA, DIRECT, PORTS_MAX},
+    docker::project::{DATA_LABEL, DIRECT_LABEL, NAMED_PORTS_MAX},
     parse_bool,
 };
 use docker::RestartPolicy;
@@ -44,7 +44,7 @@ use self::{
 
 /// The label with a checksum of a service's secrets, configs and mounted files, as uploaded by
 /// `sidecar up`.
-pub(crate) const FILES_LABEL: &str = "SidecarFiles";
+pub(crate) const FILES_CHECKSUM_LABEL: &str = "SidecarFiles";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -188,17 +188,17 @@ impl Project {
 
     /// All names that Docker's DNS has for a service.
     pub fn host_names<'a>(&'a self, name: &'a str) -> BTreeSet<&'a str> {
-        self.names_in(name, |_| true)
+        self.dns_names_in(name, |_| true)
     }
 
     /// Whether the caller's variables or command mention one of the callee's hostnames.
     pub fn refers_to(&self, caller: &str, callee: &str) -> bool {
         let mut hosts = self.host_names(callee).into_iter();
-        hosts.any(|host| self.services[caller].mentions(host))
+        hosts.any(|host| self.services[caller].mentions_host(host))
     }
 
     /// A service's DNS names in the networks that `is_meant` selects.
-    pub(crate) fn names_in<'a>(
+    pub(crate) fn dns_names_in<'a>(
         &'a self,
         name: &'a str,
         is_meant: impl Fn(&str) -> bool,
@@ -229,7 +229,7 @@ impl Project {
     pub fn ports(&self, name: &str) -> BTreeSet<PortKey> {
         let mut ports = self.services[name].declared_ports();
         ports.extend(self.implied_ports(name));
-        ports.into_iter().take(PORTS_MAX).collect()
+        ports.into_iter().take(NAMED_PORTS_MAX).collect()
     }
 
     /// Ports that a service does not declare, but that appear in reverse proxy settings or in an
@@ -261,13 +261,13 @@ impl Project {
     /// Whether a service looks like a worker without its own health check. Such a service would
     /// fail a check of the ports that its image exposes.
     pub fn is_worker(&self, name: &str) -> bool {
-        self.is_other_command(name) && !self.services[name].has_check()
+        self.runs_other_command_in_shared_image(name) && !self.services[name].has_health_check()
     }
 
     /// Whether a service shares its image with another service but overrides the command, and
     /// nothing calls it. That is typical of a worker.
-    fn is_other_command(&self, name: &str) -> bool {
-        self.has_sibling(name) && !self.services[name].command.is_null() && !self.is_called(name)
+    fn runs_other_command_in_shared_image(&self, name: &str) -> bool {
+        self.shares_image(name) && !self.services[name].command.is_null() && !self.is_called(name)
     }
 
     /// Whether a service may have inherited the `EXPOSE` of a server, and no other service refers
@@ -277,13 +277,13 @@ impl Project {
             return false;
         };
         let mut others = self.services.keys().filter(|other| *other != name);
-        (self.has_sibling(name) || !service.entrypoint.is_null())
+        (self.shares_image(name) || !service.entrypoint.is_null())
             && !self.is_called(name)
             && !others.any(|other| self.refers_to(other, name))
     }
 
     /// Whether another service, which is no job, has the same image or build.
-    fn has_sibling(&self, name: &str) -> bool {
+    fn shares_image(&self, name: &str) -> bool {
         let service = &self.services[name];
         let mut others = self
             .services
@@ -303,7 +303,7 @@ impl Project {
     }
 
     /// Whether a service joins the namespaces or volumes of another.
-    pub fn joins(&self, user: &str, owner: &str) -> bool {
+    pub fn joins_namespaces_of(&self, user: &str, owner: &str) -> bool {
         self.joining_keys(user, owner).next().is_some()
     }
 
@@ -341,7 +341,7 @@ impl Project {
     /// Whether two services have the same image or Dockerfile. Tags and build arguments may differ,
     /// as those of a canary do.
     pub(crate) fn run_same_application(&self, one: &str, other: &str) -> bool {
-        let image = |name: &str| repository(&self.image_name(name)).to_owned();
+        let image = |name: &str| image_repository(&self.image_name(name)).to_owned();
         let dockerfile = |name: &str| {
             let build = self.services[name].build.as_ref()?;
             Some((&build.context, &build.dockerfile))
@@ -370,7 +370,7 @@ impl Project {
         things
     }
 
-    pub fn contents(&self, mount: &ServiceMount) -> MountContents {
+    pub fn mount_contents(&self, mount: &ServiceMount) -> MountContents {
         self.scan.contents_of(mount.real_source.as_ref())
     }
 
@@ -390,7 +390,7 @@ impl Project {
         })
     }
 
-    pub fn has_driver(&self, mount: &ServiceMount) -> bool {
+    pub fn has_volume_driver(&self, mount: &ServiceMount) -> bool {
         self.volumes
             .get(&mount.source)
             .is_some_and(Volume::has_driver)
@@ -420,7 +420,7 @@ impl Project {
     }
 
     /// Whether any service mounts a mount source.
-    pub(crate) fn mounts(&self, source: &MountSource) -> bool {
+    pub(crate) fn is_mounted(&self, source: &MountSource) -> bool {
         let mut mounts = self.services.values().flat_map(|service| &service.volumes);
         mounts.any(|mount| mount.real_source.as_ref() == Some(source))
     }
@@ -447,7 +447,7 @@ impl Project {
 
     /// The external networks in which a service has a static address. Only Docker knows their
     /// subnets.
-    pub(crate) fn undescribed_networks(&self) -> Vec<String> {
+    pub(crate) fn external_networks_with_static_addresses(&self) -> Vec<String> {
         self.networks
             .iter()
             .filter(|(name, network)| {
@@ -497,10 +497,10 @@ impl ComposeService {
     }
 
     pub(crate) fn is_direct(&self) -> bool {
-        self.label(DIRECT).and_then(parse_bool) == Some(true)
+        self.label(DIRECT_LABEL).and_then(parse_bool) == Some(true)
     }
 
-    pub(crate) fn has_check(&self) -> bool {
+    pub(crate) fn has_health_check(&self) -> bool {
         self.healthcheck.test.is_some() || self.label("HealthCheck").is_some()
     }
 
@@ -533,7 +533,7 @@ impl ComposeService {
     /// The value of the label `SidecarData`, by which the user says whether the service stores
     /// data.
     pub fn data_label(&self) -> Option<bool> {
-        self.label(DATA).and_then(parse_bool)
+        self.label(DATA_LABEL).and_then(parse_bool)
     }
 
     /// Classifies the service's data. The caller supplies `has_anonymous_volume`, since only a
@@ -562,7 +562,7 @@ impl ComposeService {
     }
 
     /// Whether the service has a data mount at this container path.
-    pub(crate) fn stores_at(&self, path: &str) -> bool {
+    pub(crate) fn has_data_mount_at(&self, path: &str) -> bool {
         self.data_mounts().any(|mount| mount.is_at(path))
     }
 
@@ -596,7 +596,7 @@ impl ComposeService {
     }
 
     /// The required services in `depends_on`.
-    pub fn requirements(&self) -> impl Iterator<Item = &str> {
+    pub fn required_dependencies(&self) -> impl Iterator<Item = &str> {
         let required = self
             .depends_on
             .iter()
@@ -622,10 +622,10 @@ impl ComposeService {
     }
 
     /// Whether the service's variables or command contain this hostname.
-    pub fn mentions(&self, host: &str) -> bool {
+    pub fn mentions_host(&self, host: &str) -> bool {
         let mut words = self
             .config_strings()
-            .flat_map(|text| text.split(|char| !is_in_host_name(char)));
+            .flat_map(|text| text.split(|char| !is_hostname_char(char)));
         words.any(|word| word == host)
     }
 
@@ -674,17 +674,20 @@ impl ComposeService {
 
     /// The container ports listed under `ports`.
     pub(crate) fn published_ports(&self) -> impl Iterator<Item = PortKey> {
-        self.ports.iter().filter_map(|port| port.key())
+        self.ports.iter().filter_map(|port| port.port_key())
     }
 
     pub(crate) fn declared_ports(&self) -> BTreeSet<PortKey> {
-        let exposed = self.expose.iter().filter_map(|range| port_range(range));
+        let exposed = self
+            .expose
+            .iter()
+            .filter_map(|range| parse_port_range(range));
         exposed.flatten().chain(self.published_ports()).collect()
     }
 }
 
 /// An image reference without its tag and digest.
-fn repository(image: &str) -> &str {
+fn image_repository(image: &str) -> &str {
     let name = image.split_once('@').map_or(image, |(name, _)| name);
     // A colon before a slash belongs to the registry's port.
     let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
@@ -692,7 +695,7 @@ fn repository(image: &str) -> &str {
 }
 
 /// Parses `80`, `53/udp` or `8000-8010`.
-fn port_range(text: &str) -> Option<Vec<PortKey>> {
+fn parse_port_range(text: &str) -> Option<Vec<PortKey>> {
     let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
     let protocol = Protocol::parse(protocol)?;
@@ -709,7 +712,7 @@ fn port_range(text: &str) -> Option<Vec<PortKey>> {
 /// password.
 fn numbers_after<'a>(prefix: &'a str, text: &'a str) -> impl Iterator<Item = u16> {
     text.match_indices(prefix).filter_map(move |(at, _)| {
-        let is_inside_word = text[..at].ends_with(is_in_host_name);
+        let is_inside_word = text[..at].ends_with(is_hostname_char);
         let mut rest =
             text[at + prefix.len()..].split(['/', ' ', ',', ';', '?', ')', '}', '"', '\'']);
         rest.next()?.parse().ok().filter(|_| !is_inside_word)
@@ -719,9 +722,9 @@ fn numbers_after<'a>(prefix: &'a str, text: &'a str) -> impl Iterator<Item = u16
 fn host_of_url(text: &str) -> Option<&str> {
     let authority = text.split_once("://")?.1.split('/').next()?;
     let address = authority.rsplit('@').next()?;
-    address.split(|char| !is_in_host_name(char)).next()
+    address.split(|char| !is_hostname_char(char)).next()
 }
 
-pub(crate) fn is_in_host_name(char: char) -> bool {
+pub(crate) fn is_hostname_char(char: char) -> bool {
     char.is_alphanumeric() || "-_.".contains(char)
 }

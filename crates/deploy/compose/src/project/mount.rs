@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::project::{
     contents::{may_hold_data, resolve_symlinks},
-    sections::{Volumes, unescaped},
+    sections::{Volumes, unescape_dollars},
     storage::{MountRecord, MountSource},
 };
 
@@ -73,7 +73,7 @@ pub struct ServiceMount {
 impl ServiceMount {
     /// Sets `real_source` and `role`. `volumes` are the project's top-level volumes.
     pub(crate) fn classify(&mut self, volumes: &Volumes) {
-        let path = PathBuf::from(unescaped(&self.source));
+        let path = PathBuf::from(unescape_dollars(&self.source));
         (self.real_source, self.role) = match &*self.kind {
             "volume" if self.is_anonymous() && is_scratch_path(&self.target) => {
                 (None, MountRole::System)
@@ -127,7 +127,7 @@ impl ServiceMount {
     }
 
     /// Maps a container path below this bind mount to the host directory behind it.
-    pub(crate) fn source_below(&self, path: &str) -> Option<MountSource> {
+    pub(crate) fn host_source_of_path(&self, path: &str) -> Option<MountSource> {
         let Some(MountSource::Path(directory)) = &self.real_source else {
             return None;
         };
@@ -136,7 +136,7 @@ impl ServiceMount {
         ))
     }
 
-    pub(crate) fn record(
+    pub(crate) fn to_mount_record(
         &self,
         service: &str,
         source: &MountSource,

@@ -13,7 +13,7 @@ use serde::{
 use serde_json::{Map, Value};
 
 /// Undoes Compose's escaping of `$` as `$$`.
-pub fn unescaped(text: &str) -> String {
+pub fn unescape_dollars(text: &str) -> String {
     text.replace("$$", "$")
 }
 
@@ -129,7 +129,7 @@ impl Port {
     }
 
     /// The port in the container; `None` if the proxy cannot serve it.
-    pub(crate) fn key(&self) -> Option<PortKey> {
+    pub(crate) fn port_key(&self) -> Option<PortKey> {
         let number = self.target.try_into().ok().filter(|number| *number != 0)?;
         Some((Protocol::parse(self.protocol())?, number))
     }
@@ -212,16 +212,15 @@ pub(crate) struct Hook {
 }
 
 impl Hook {
-    pub(crate) fn exec(&self) -> Exec {
+    pub(crate) fn to_exec(&self) -> Exec {
         let words = self.command.iter().flatten();
-        let variables = self
-            .environment
-            .iter()
-            .filter_map(|(name, value)| Some(format!("{name}={}", unescaped(value.as_str()?))));
+        let variables = self.environment.iter().filter_map(|(name, value)| {
+            Some(format!("{name}={}", unescape_dollars(value.as_str()?)))
+        });
         Exec {
-            command: words.map(|word| unescaped(word)).collect(),
-            user: unescaped(&self.user),
-            directory: unescaped(&self.working_dir),
+            command: words.map(|word| unescape_dollars(word)).collect(),
+            user: unescape_dollars(&self.user),
+            directory: unescape_dollars(&self.working_dir),
             environment: variables.collect(),
             is_privileged: self.privileged,
         }
@@ -259,7 +258,7 @@ impl Network {
     }
 
     /// Adds the driver, subnets and used addresses of an external network, which only Docker knows.
-    pub(crate) fn add_description(&mut self, described: &docker::Network) {
+    pub(crate) fn add_inspected_details(&mut self, described: &docker::Network) {
         self.driver = Some(described.driver.clone());
         self.ipam.config = described.pools().cloned().collect();
         self.used = described.used_addresses().collect();

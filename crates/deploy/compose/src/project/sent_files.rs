@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::{
     files::{ProjectDirectory, ProjectMount, relative_path},
-    project::{FILES_LABEL, Project, sections::unescaped},
+    project::{FILES_CHECKSUM_LABEL, Project, sections::unescape_dollars},
 };
 
 impl Project {
@@ -46,7 +46,7 @@ impl Project {
             let checksum = format!("{:016x}", sys::fnv1a(contents.bytes()));
             service
                 .added_labels
-                .insert(FILES_LABEL.to_owned(), checksum.into());
+                .insert(FILES_CHECKSUM_LABEL.to_owned(), checksum.into());
         }
     }
 
@@ -59,7 +59,7 @@ impl Project {
         for (name, service) in &self.services {
             let binds = service.volumes.iter().filter(|mount| mount.is_bind());
             let read_only = |source: &str| {
-                let source = PathBuf::from(unescaped(source));
+                let source = PathBuf::from(unescape_dollars(source));
                 Some(ProjectMount {
                     service: name.clone(),
                     path: relative_path(root, &source)?,
@@ -81,7 +81,7 @@ impl Project {
                     .filter_map(|grant| read_only(grant["file"].as_str()?)),
             );
         }
-        record.manifest.follow_links(&mut mounts);
+        record.manifest.add_resolved_mounts(&mut mounts);
         mounts
     }
 }

@@ -4,7 +4,7 @@ use crate::project::ComposeService;
 
 /// Paths at which many unrelated images store data. Any other path, such as `/var/lib/mysql`,
 /// identifies the application.
-const GENERIC_PATHS: [&str; 6] = [
+const GENERIC_DATA_PATHS: [&str; 6] = [
     "/app/data",
     "/config",
     "/data",
@@ -13,7 +13,7 @@ const GENERIC_PATHS: [&str; 6] = [
     "/var/data",
 ];
 /// Redis-compatible servers. They may not write their first snapshot until they stop.
-const REDIS_FAMILY: [&str; 4] = ["dragonfly", "keydb", "redis", "valkey"];
+const REDIS_COMPATIBLE_IMAGES: [&str; 4] = ["dragonfly", "keydb", "redis", "valkey"];
 
 /// A service that the project no longer has.
 pub(crate) struct RemovedService<'a> {
@@ -30,8 +30,9 @@ impl ComposeService {
         let images = removed.image.zip(self.image.as_deref());
         let has_other_program =
             images.is_some_and(|(old, new)| application_name(old) != application_name(new));
-        self.stores_at(removed.path)
-            && (!GENERIC_PATHS.contains(&removed.path) || (removed.is_recent && !has_other_program))
+        self.has_data_mount_at(removed.path)
+            && (!GENERIC_DATA_PATHS.contains(&removed.path)
+                || (removed.is_recent && !has_other_program))
     }
 
     /// Whether the server may have data in memory while its volume is still empty.
@@ -55,7 +56,10 @@ impl ComposeService {
 fn application_name(image: &str) -> &str {
     let last = image.rsplit('/').next().unwrap_or(image);
     let name = last.split([':', '@']).next().unwrap_or(last);
-    if REDIS_FAMILY.iter().any(|server| name.contains(server)) {
+    if REDIS_COMPATIBLE_IMAGES
+        .iter()
+        .any(|server| name.contains(server))
+    {
         "redis"
     } else {
         name

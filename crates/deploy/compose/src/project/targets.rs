@@ -2,7 +2,7 @@
 
 /// Compose interpolates this, so that a project run under another name stays separate even with the
 /// same override file.
-pub(crate) const PROJECT_VARIABLE: &str = "${COMPOSE_PROJECT_NAME}";
+pub(crate) const PROJECT_NAME_PLACEHOLDER: &str = "${COMPOSE_PROJECT_NAME}";
 
 /// Returns the hostname and target of a container's link, or `None` for a user-defined link.
 pub(crate) fn parse_link(link: &str, project: &str) -> Option<(String, String)> {
@@ -12,15 +12,17 @@ pub(crate) fn parse_link(link: &str, project: &str) -> Option<(String, String)> 
 
 /// Returns the link target for a network alias, or `None` for a user-defined alias.
 pub(crate) fn parse_alias(alias: &str, project: &str) -> Option<String> {
-    alias.strip_suffix(&suffix(project)).map(str::to_owned)
+    alias
+        .strip_suffix(&alias_suffix(project))
+        .map(str::to_owned)
 }
 
-pub(crate) fn alias(target: &str) -> String {
-    target.to_owned() + &suffix(PROJECT_VARIABLE)
+pub(crate) fn target_alias(target: &str) -> String {
+    target.to_owned() + &alias_suffix(PROJECT_NAME_PLACEHOLDER)
 }
 
 /// The alias suffix. It includes the project name, because projects may share a network.
-fn suffix(project: &str) -> String {
+fn alias_suffix(project: &str) -> String {
     format!(".{project}.stand-in")
 }
 

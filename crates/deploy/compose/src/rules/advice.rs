@@ -45,7 +45,7 @@ impl FixWording {
 
     /// How to run a service on a host.
     pub fn how_to_add(self, service: &str, host: &str) -> String {
-        self.choose(
+        self.for_deploy_or_up(
             format!("add {service} to the arguments of this command on {host}"),
             format!("list {service} under {host} in sidecar.yaml"),
         )
@@ -53,14 +53,14 @@ impl FixWording {
 
     /// How to stop running a service on the host that reports the problem.
     pub fn how_to_remove(self, service: &str, host: &str) -> String {
-        self.choose(
+        self.for_deploy_or_up(
             format!("leave {service} out of the arguments of this command"),
             format!("remove {service} from {host} in sidecar.yaml"),
         )
     }
 
     /// How to pass a flag that applies to the whole project.
-    pub fn project_flag(self, flag: &str) -> String {
+    pub fn how_to_pass_project_flag(self, flag: &str) -> String {
         match self {
             Self::Deploy | Self::Up | Self::Move => format!("add {flag}"),
             Self::PartialUp => format!("add {flag} and pass no service names"),
@@ -68,8 +68,8 @@ impl FixWording {
     }
 
     /// How to fetch data from a host that is not part of this run.
-    pub fn move_data(self, service: &str, from: &str, to: &str) -> String {
-        self.choose(
+    pub fn how_to_move_data(self, service: &str, from: &str, to: &str) -> String {
+        self.for_deploy_or_up(
             format!(
                 "to move the data, stop {service} on {from} and copy all its volumes, even empty \
                  ones, to {to}"
@@ -77,14 +77,14 @@ impl FixWording {
             format!(
                 "to move the data, list {from} in sidecar.yaml (as `{from}: []` if it should run \
                  nothing) and {}",
-                self.project_flag("--move-data")
+                self.how_to_pass_project_flag("--move-data")
             ),
         )
     }
 
     /// How to mark the data of a service as disposable.
     pub fn how_to_mark_disposable(self, service: &str) -> String {
-        self.choose(
+        self.for_deploy_or_up(
             format!("give {service} the label SidecarData=false"),
             format!("set `{service}: {{data: false}}` under `services` in sidecar.yaml"),
         )
@@ -92,7 +92,7 @@ impl FixWording {
 
     /// Like [`FixWording::how_to_mark_disposable`], for all services that share a mount.
     pub fn how_to_mark_all_disposable(self) -> &'static str {
-        self.choose(
+        self.for_deploy_or_up(
             "give each service the label SidecarData=false",
             "set `data: false` for each under `services` in sidecar.yaml",
         )
@@ -100,7 +100,8 @@ impl FixWording {
 
     /// How to resolve a conflict with another project of the same name.
     pub fn how_to_rename_project(self) -> String {
-        let rename = self.choose("COMPOSE_PROJECT_NAME in .env", "`name` in sidecar.yaml");
+        let rename =
+            self.for_deploy_or_up("COMPOSE_PROJECT_NAME in .env", "`name` in sidecar.yaml");
         format!(
             "rename your project with {rename}; if both are the same project, use the same \
              Compose file on all hosts"
@@ -109,7 +110,7 @@ impl FixWording {
 
     /// The setting that keeps published ports open during a deploy.
     pub fn ingress_setting(self) -> &'static str {
-        self.choose(
+        self.for_deploy_or_up(
             "the label SidecarIngress=true",
             "`ingress: true` in sidecar.yaml",
         )
@@ -117,7 +118,7 @@ impl FixWording {
 
     /// The setting that lets containers call each of several services without a stand-in.
     pub fn direct_setting(self) -> &'static str {
-        self.choose(
+        self.for_deploy_or_up(
             "give each the label SidecarDirect=true",
             "set `direct: true` for each under `services` in sidecar.yaml",
         )
@@ -125,13 +126,13 @@ impl FixWording {
 
     /// The setting that proxies a service as HTTP.
     pub fn http_setting(self, service: &str) -> String {
-        self.choose(
+        self.for_deploy_or_up(
             format!("`--http {service}`"),
             "`http: true` in sidecar.yaml".to_owned(),
         )
     }
 
-    fn choose<T>(self, deploy: T, up: T) -> T {
+    fn for_deploy_or_up<T>(self, deploy: T, up: T) -> T {
         if self == Self::Deploy { deploy } else { up }
     }
 }

@@ -127,7 +127,7 @@ impl From<Problem> for FailedCheck {
 
 impl CheckId {
     /// Whether the check has this code and first subject.
-    pub fn is(&self, code: CheckCode, subject: &str) -> bool {
+    pub fn has_code_and_subject(&self, code: CheckCode, subject: &str) -> bool {
         self.code == code && self.subjects.first().is_some_and(|first| first == subject)
     }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{advice::FixWording, check::FailedCheck};
 
-const PART: &str = "data";
+const PROBLEM_COMPONENT: &str = "data";
 
 /// What one host knows of the data of a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ pub enum CopyMode {
 }
 
 #[derive(Debug, Default)]
-pub struct Decision {
+pub struct DataDecision {
     pub failed_checks: Vec<FailedCheck>,
     /// The indices of the hosts that hold the service's data before and after the run. This is also
     /// set for a forced move, which copies nothing but must still leave only one home.
@@ -79,7 +79,7 @@ pub fn apply(
     hosts: &[HostFacts<'_>],
     copying: CopyMode,
     advice: FixWording,
-) -> Decision {
+) -> DataDecision {
     let positions = |test: fn(&HostFacts<'_>) -> bool| {
         Vec::from_iter((0..hosts.len()).filter(|host| test(&hosts[*host])))
     };
@@ -87,23 +87,23 @@ pub fn apply(
     let targets = positions(|host| host.is_target);
     let runs_on_data = |host: &usize| holders.contains(host) && hosts[*host].is_placed;
     let risks = Vec::from_iter(hosts.iter().flat_map(|host| host.risks.clone()));
-    let report = |failed_checks| Decision {
+    let report = |failed_checks| DataDecision {
         failed_checks,
-        ..Decision::default()
+        ..DataDecision::default()
     };
-    let refuse = |conflict| Decision {
+    let refuse = |conflict| DataDecision {
         conflict: Some(conflict),
-        ..Decision::default()
+        ..DataDecision::default()
     };
     match (&holders[..], &targets[..]) {
-        _ if copying == CopyMode::Planned => Decision::default(),
+        _ if copying == CopyMode::Planned => DataDecision::default(),
         ([], &[target]) => {
             let unreached = check_home_in_run(service, hosts, &hosts[target], advice);
             report(unreached.into_iter().chain(risks).collect())
         }
         _ if hosts.iter().all(|host| host.data == DataState::None) => report(risks),
         ([from], [to]) if from == to => report(risks),
-        (&[from], &[to]) => Decision {
+        (&[from], &[to]) => DataDecision {
             failed_checks: Vec::new(),
             change_of_home: Some((from, to)),
             conflict: (copying == CopyMode::No)
@@ -122,7 +122,7 @@ pub fn apply(
 }
 
 /// The error for an image whose variable, such as `PGDATA`, does not point to the existing data.
-pub fn redirected_by_image(
+pub fn image_data_path_error(
     service: &str,
     variable: &str,
     old: &str,
@@ -136,12 +136,15 @@ pub fn redirected_by_image(
         ),
         false => format!("its data is in {old}, but its new container would have {variable}={new}"),
     };
-    let problem = Problem::failed(PART, format!("{service} would start without its data"))
-        .because(cause)
-        .fix(format!(
-            "keep the previous image and mount, or set {variable} to the data's path in the \
+    let problem = Problem::failed(
+        PROBLEM_COMPONENT,
+        format!("{service} would start without its data"),
+    )
+    .because(cause)
+    .fix(format!(
+        "keep the previous image and mount, or set {variable} to the data's path in the \
              Compose file; to start empty and restore a backup, use {force}"
-        ));
+    ));
     FailedCheck::data_at_risk(service, problem)
 }
 
@@ -158,7 +161,7 @@ fn check_home_in_run(
         return None;
     }
     let problem = Problem::failed(
-        PART,
+        PROBLEM_COMPONENT,
         format!(
             "{name} has its data on {home}, and would start on {} without it",
             target.display_name
@@ -167,7 +170,7 @@ fn check_home_in_run(
     .because(format!("{home} is skipped, or missing from sidecar.yaml"))
     .fix(format!(
         "{}; if {home} is lost, use {}, and restore a backup",
-        advice.move_data(name, home, target.display_name),
+        advice.how_to_move_data(name, home, target.display_name),
         advice.force_flag()
     ));
     Some(FailedCheck::data_at_risk(name, problem))

@@ -52,7 +52,7 @@ pub struct DependencyGraph<'a> {
 }
 
 /// Returns all nodes at the end of one or more edges from `start`.
-pub fn reachable<'a, I: IntoIterator<Item = &'a str>>(
+pub fn reachable_from<'a, I: IntoIterator<Item = &'a str>>(
     start: &'a str,
     edges: impl Fn(&'a str) -> I,
 ) -> BTreeSet<&'a str> {
@@ -68,7 +68,7 @@ fn has_edge(edges: &Edges<'_>, from: &str, to: &str) -> bool {
 }
 
 /// Whether there is an edge from `from` to `to`, but not back. Services in a cycle have no order.
-fn leads_one_way(edges: &Edges<'_>, from: &str, to: &str) -> bool {
+fn has_one_way_edge(edges: &Edges<'_>, from: &str, to: &str) -> bool {
     has_edge(edges, from, to) && !has_edge(edges, to, from)
 }
 
@@ -85,8 +85,8 @@ impl<'a> DependencyGraph<'a> {
             Edges::from_iter(all().map(|from| (from, all().filter(|to| test(from, to)).collect())))
         };
         let (depends_on, names) = (direct(&depends_on), direct(&names));
-        let required = |from| reachable(from, |node| depends_on[node].clone());
-        let used = |from| reachable(from, |node| &depends_on[node] | &names[node]);
+        let required = |from| reachable_from(from, |node| depends_on[node].clone());
+        let used = |from| reachable_from(from, |node| &depends_on[node] | &names[node]);
         Self {
             requires: all().map(|from| (from, required(from))).collect(),
             uses: all().map(|from| (from, used(from))).collect(),
@@ -103,23 +103,23 @@ impl<'a> DependencyGraph<'a> {
         self.requires(caller, callee) || has_edge(&self.names, caller, callee)
     }
 
-    pub fn uses(&self, caller: &str, callee: &str) -> bool {
+    pub fn uses_transitively(&self, caller: &str, callee: &str) -> bool {
         has_edge(&self.uses, caller, callee)
     }
 
     /// Whether a service starts after another, and stops before it.
-    pub fn follows(&self, service: &str, other: &str) -> bool {
-        leads_one_way(&self.requires, service, other)
-            || (self.calls == CallOrdering::Binding && leads_one_way(&self.uses, service, other))
+    pub fn starts_after(&self, service: &str, other: &str) -> bool {
+        has_one_way_edge(&self.requires, service, other)
+            || (self.calls == CallOrdering::Binding && has_one_way_edge(&self.uses, service, other))
     }
 
     fn waits_for(&self, work: &PendingWork<'_>, other: &PendingWork<'_>) -> bool {
         match (work.action, other.action) {
             // A job does not wait for the replacement of a service that it merely names.
             (Action::Run, Action::Replace) => {
-                leads_one_way(&self.requires, work.service, other.service)
+                has_one_way_edge(&self.requires, work.service, other.service)
             }
-            _ => self.follows(work.service, other.service),
+            _ => self.starts_after(work.service, other.service),
         }
     }
 
@@ -150,7 +150,7 @@ impl<'a> DependencyGraph<'a> {
 
     /// Returns the indices in `open` of the work to do next; at least one, unless `open` is empty.
     /// Ties go to the lowest `preference`.
-    pub fn next<P: Ord>(
+    pub fn next_work<P: Ord>(
         &self,
         open: &[PendingWork<'_>],
         urgent: &BTreeSet<&str>,
@@ -160,7 +160,7 @@ impl<'a> DependencyGraph<'a> {
             let delays_companion = |other: &PendingWork<'_>| {
                 let mut companions = work.companions.iter();
                 !work.companions.contains(&other.service)
-                    && companions.any(|companion| self.follows(companion, other.service))
+                    && companions.any(|companion| self.starts_after(companion, other.service))
             };
             (
                 open.iter().any(|other| self.waits_for(work, other)),

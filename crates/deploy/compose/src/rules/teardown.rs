@@ -84,7 +84,10 @@ pub fn decide_volume<'a>(
     };
     if !is_related {
         VolumeAction::Unrelated
-    } else if let Some(reason) = files.iter().find_map(|file| file.protects(project, volume)) {
+    } else if let Some(reason) = files
+        .iter()
+        .find_map(|file| file.reason_to_keep(project, volume))
+    {
         VolumeAction::Keep(reason)
     } else if !is_declared && !volume.is_own_anonymous {
         VolumeAction::Keep(KeepReason::Undeclared)
@@ -97,7 +100,11 @@ pub fn decide_volume<'a>(
 
 impl VolumeDeclarations {
     /// Returns why these files forbid the deletion of a volume, if they do.
-    pub fn protects(&self, project: &str, volume: VolumeFacts<'_>) -> Option<KeepReason<'static>> {
+    pub fn reason_to_keep(
+        &self,
+        project: &str,
+        volume: VolumeFacts<'_>,
+    ) -> Option<KeepReason<'static>> {
         let mut has_unknown_name = false;
         for (key, declared) in self
             .volumes

@@ -21,10 +21,10 @@ pub const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a service gets to recover. This is also the window in which failed calls are counted.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest wait for further calls after the first ones have failed.
-pub const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const MORE_CALLS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum number of failed calls that fails a deploy. Fewer may just be clients that gave up
 /// early.
-const ERRORS_MIN: u64 = 3;
+const FAILED_CALLS_MIN: u64 = 3;
 /// Maximum number of further failures that an error names.
 const REPORTED_FAILURES_MAX: usize = 3;
 
@@ -80,7 +80,7 @@ impl ErrorRateVerdict {
     pub fn from_calls(calls: CallCount) -> Self {
         if calls.errors as f64 <= calls.error_limit * calls.total.max(calls.errors) as f64 {
             Self::Acceptable
-        } else if calls.errors < ERRORS_MIN {
+        } else if calls.errors < FAILED_CALLS_MIN {
             Self::Doubtful
         } else {
             Self::Failing
@@ -154,7 +154,7 @@ impl<'a> Verification<'a> {
                     matches!(self.scope, VerificationScope::Peers(_)) || waited >= RECOVERY_TIMEOUT;
                 match ErrorRateVerdict::from_calls(calls) {
                     ErrorRateVerdict::Failing => (describe_calls(calls), is_own_fault),
-                    ErrorRateVerdict::Doubtful if waited < EVIDENCE_TIMEOUT => {
+                    ErrorRateVerdict::Doubtful if waited < MORE_CALLS_TIMEOUT => {
                         (describe_calls(calls), false)
                     }
                     ErrorRateVerdict::Doubtful | ErrorRateVerdict::Acceptable => continue,
@@ -167,7 +167,7 @@ impl<'a> Verification<'a> {
                 );
                 return Err(Error::new(
                     Exit::Unhealthy,
-                    problem.about(subject(status)).because(reason),
+                    problem.about(status_label(status)).because(reason),
                 ));
             }
             doubt.get_or_insert(WaitReason { status, reason });
@@ -191,7 +191,7 @@ impl<'a> Verification<'a> {
     }
 }
 
-fn subject(status: &ServiceStatus) -> String {
+fn status_label(status: &ServiceStatus) -> String {
     format!("{} on {}", status.service, status.host)
 }
 
@@ -204,7 +204,7 @@ pub struct FailedContainer<'a> {
 }
 
 impl<'a> FailedContainer<'a> {
-    fn of(status: &'a ServiceStatus, difference: &'a Difference) -> Option<Self> {
+    fn from_difference(status: &'a ServiceStatus, difference: &'a Difference) -> Option<Self> {
         let id = difference.container.as_deref()?;
         let container = status.containers.iter().find(|own| own.id == id)?;
         Some(Self {
@@ -217,7 +217,7 @@ impl<'a> FailedContainer<'a> {
 
 /// Returns a warning, with the container, for each deployed service that has started exiting with
 /// code 0.
-pub fn warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedContainer<'_>)> {
+pub fn restart_warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedContainer<'_>)> {
     let covered = statuses
         .iter()
         .filter(|status| VerificationScope::All.covers(status));
@@ -228,7 +228,7 @@ pub fn warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedContainer<'_>
             let problem = Problem::warning("deploy", what)
                 .because(&warning.text)
                 .fix("unless it is meant to exit, look for an error in its log above");
-            Some((problem, FailedContainer::of(status, warning)?))
+            Some((problem, FailedContainer::from_difference(status, warning)?))
         })
         .collect()
 }
@@ -254,13 +254,13 @@ pub fn add_other_failures<'a>(
             failed_before.insert(&status.service);
         }
         if failed.len() < REPORTED_FAILURES_MAX
-            && let Some(container) = FailedContainer::of(status, difference)
+            && let Some(container) = FailedContainer::from_difference(status, difference)
             && error.problem.subject != container.id
         {
-            if error.problem.subject != subject(status) {
+            if error.problem.subject != status_label(status) {
                 sentences.push(format!(
                     "{} failed too: {}",
-                    subject(status),
+                    status_label(status),
                     difference.text
                 ));
             }

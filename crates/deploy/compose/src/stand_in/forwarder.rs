@@ -18,7 +18,7 @@ use tokio::{
 
 /// Idle time before the forwarder exits. Docker's DNS lets a client cache an address for ten
 /// minutes.
-const IDLE_TIME: Duration = Duration::from_secs(11 * 60);
+const IDLE_EXIT_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay after a failed `accept`, as when file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -46,7 +46,7 @@ pub(super) async fn run(arguments: &[String]) -> io::Result<()> {
             }
         }
     }
-    serve(listeners, targets, IDLE_TIME).await;
+    serve(listeners, targets, IDLE_EXIT_TIMEOUT).await;
     Ok(())
 }
 

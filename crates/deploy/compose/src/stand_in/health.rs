@@ -21,23 +21,23 @@ use sys::task::sleep_until_some;
 use tokio::{io::AsyncWriteExt as _, net::UnixListener, sync::watch, time::Instant};
 
 /// Name of the abstract Unix socket for checks, in the container's network namespace.
-const SOCKET_NAME: &str = "sidecar-stand-in";
+const CHECK_SOCKET_NAME: &str = "sidecar-stand-in";
 /// Number of failed checks that make the container unhealthy. A check that Docker cannot start
 /// counts too.
 pub(crate) const CHECK_RETRIES: u32 = 3;
-/// Delay before the state is first repeated. `REPEAT_INTERVAL` applies to later repeats.
-const FIRST_REPEAT_DELAY: Duration = Duration::from_secs(20);
-const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+/// Delay before the state is first repeated. `STATE_REPEAT_INTERVAL` applies to later repeats.
+const FIRST_STATE_REPEAT_DELAY: Duration = Duration::from_secs(20);
+const STATE_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// A check that arrives this long after the last reply is late. Docker gives up starting a check
 /// after 30 s.
-const LATE_AFTER: Duration = Duration::from_secs(20);
+const LATE_CHECK_THRESHOLD: Duration = Duration::from_secs(20);
 /// Maximum number of waiting checks. The oldest one fails.
-const CHECKS_MAX: usize = 16;
+const WAITING_CHECKS_MAX: usize = 16;
 
 /// Waits for the result of one check.
-pub(super) fn check() -> io::Result<()> {
+pub(super) fn run_health_check() -> io::Result<()> {
     let mut is_routed = [0];
-    UnixStream::connect_addr(&SocketAddr::from_abstract_name(SOCKET_NAME)?)?
+    UnixStream::connect_addr(&SocketAddr::from_abstract_name(CHECK_SOCKET_NAME)?)?
         .read_exact(&mut is_routed)?;
     match is_routed {
         [0] => Err(io::Error::other("the service has no healthy instance")),
@@ -48,7 +48,7 @@ pub(super) fn check() -> io::Result<()> {
 /// Replies to health checks forever.
 pub(super) async fn serve_checks(is_routed_rx: watch::Receiver<bool>) -> io::Result<()> {
     serve_checks_on(
-        UnixListener::bind(format!("\0{SOCKET_NAME}"))?,
+        UnixListener::bind(format!("\0{CHECK_SOCKET_NAME}"))?,
         is_routed_rx,
     )
     .await
@@ -61,12 +61,14 @@ async fn serve_checks_on(
     let (mut checks, mut schedule) = (Vec::new(), ReplySchedule::default());
     loop {
         schedule.set_routed(*is_routed_rx.borrow_and_update());
-        let due = schedule.due(Instant::now()).filter(|_| !checks.is_empty());
+        let due = schedule
+            .next_reply_time(Instant::now())
+            .filter(|_| !checks.is_empty());
         tokio::select! {
             Ok(()) = is_routed_rx.changed() => {}
             accepted = listener.accept() => {
                 schedule.record_check(checks.len(), Instant::now());
-                if checks.len() == CHECKS_MAX {
+                if checks.len() == WAITING_CHECKS_MAX {
                     checks.remove(0);
                 }
                 checks.push(accepted?.0);
@@ -104,7 +106,7 @@ impl ReplySchedule {
     /// `unanswered`.
     fn record_check(&mut self, unanswered: usize, now: Instant) {
         self.answers
-            .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_AFTER);
+            .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_CHECK_THRESHOLD);
     }
 
     fn record_reply(&mut self, now: Instant) {
@@ -112,11 +114,11 @@ impl ReplySchedule {
         self.answers = Some((count.saturating_add(1), now));
     }
 
-    fn due(&self, now: Instant) -> Option<Instant> {
+    fn next_reply_time(&self, now: Instant) -> Option<Instant> {
         let needed = if self.is_routed? { 1 } else { CHECK_RETRIES };
         Some(match self.answers {
-            Some((count, at)) if count == needed => at + FIRST_REPEAT_DELAY,
-            Some((count, at)) if count > needed => at + REPEAT_INTERVAL,
+            Some((count, at)) if count == needed => at + FIRST_STATE_REPEAT_DELAY,
+            Some((count, at)) if count > needed => at + STATE_REPEAT_INTERVAL,
             _ => now,
         })
     }
@@ -132,12 +134,12 @@ mod tests {
     fn change_is_told_at_once_and_repeated_without_end() {
         let (mut schedule, now) = (ReplySchedule::default(), Instant::now());
         schedule.set_routed(false);
-        assert_eq!(schedule.due(now), None);
+        assert_eq!(schedule.next_reply_time(now), None);
         for (is_routed, seconds) in [(true, [0, 20, 300, 300]), (false, [0, 0, 0, 20])] {
             for pause in seconds.map(Duration::from_secs) {
                 schedule.set_routed(is_routed);
                 schedule.record_check(0, now);
-                assert_eq!(schedule.due(now), Some(now + pause));
+                assert_eq!(schedule.next_reply_time(now), Some(now + pause));
                 schedule.record_reply(now);
             }
         }
@@ -149,9 +151,9 @@ mod tests {
         schedule.set_routed(true);
         schedule.record_reply(start);
         schedule.record_reply(start);
-        let now = start + LATE_AFTER;
+        let now = start + LATE_CHECK_THRESHOLD;
         schedule.record_check(0, now);
-        assert_eq!(schedule.due(now), Some(now));
+        assert_eq!(schedule.next_reply_time(now), Some(now));
     }
 
     #[tokio::test]

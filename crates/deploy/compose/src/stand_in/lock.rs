@@ -10,16 +10,16 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{PROXY_DIRECTORY, print};
+use super::{PROXY_DIRECTORY, print_to_stderr};
 
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long agents may be unreachable, as during a restart. Waiting for another host's job has no
 /// timeout.
 const AGENT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the agent's reply, for which it queries several hosts.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) async fn wait(job: &str, dependencies: &[String]) -> io::Result<()> {
+pub(super) async fn wait_for_lock(job: &str, dependencies: &[String]) -> io::Result<()> {
     let request = LockRequest {
         job: job.to_owned(),
         dependencies: dependencies.to_vec(),
@@ -41,7 +41,7 @@ async fn retry_until_granted(request: &LockRequest) -> io::Result<()> {
     loop {
         let line = match request_lock(request).await {
             Reply::Granted(line) => {
-                print(&format!("sidecar: {line}"));
+                print_to_stderr(&format!("sidecar: {line}"));
                 return Ok(());
             }
             Reply::Held(line) => {
@@ -56,10 +56,10 @@ async fn retry_until_granted(request: &LockRequest) -> io::Result<()> {
             }
         };
         if line != last_line {
-            print(&format!("sidecar: {line}"));
+            print_to_stderr(&format!("sidecar: {line}"));
             last_line = line;
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(LOCK_RETRY_INTERVAL).await;
     }
 }
 

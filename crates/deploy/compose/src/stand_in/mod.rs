@@ -24,7 +24,7 @@ use std::{
     time::Duration,
 };
 
-use net::linux::stand_in::{Message, StandInChannel, VERSION, parse_partner, parse_port};
+use net::linux::stand_in::{Message, PROTOCOL_VERSION, StandInChannel, parse_partner, parse_port};
 use sys::backoff::Backoff;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -36,11 +36,11 @@ pub(crate) use self::health::CHECK_RETRIES;
 use self::sockets::Sockets;
 
 /// The subcommand of a stand-in. `CHECK_COMMAND` is that of its health check.
-pub(crate) const COMMAND: &str = "stand-in";
+pub(crate) const STAND_IN_COMMAND: &str = "stand-in";
 pub(crate) const CHECK_COMMAND: &str = "stand-in-check";
 /// The subcommand that runs in place of a cluster job on a guest machine, which must skip such
 /// jobs.
-pub(crate) const JOB_COMMAND: &str = "stand-in-job";
+pub(crate) const SKIPPED_JOB_COMMAND: &str = "stand-in-job";
 /// The subcommand of a container that waits for a job's lock.
 pub(crate) const LOCK_COMMAND: &str = "stand-in-lock";
 /// The subcommand of a container that reserves an IP address during a deploy.
@@ -50,11 +50,11 @@ pub(crate) const FORWARDER_COMMAND: &str = "stand-in-forwarder";
 /// Mount of the directory with the proxy's socket, relative to the working directory.
 pub(crate) const PROXY_DIRECTORY: &str = "proxy";
 /// Backoff range for connecting to the proxy.
-const RETRY_MIN: Duration = Duration::from_millis(5);
-const RETRY_MAX: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(5);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(500);
 /// How long clients are kept waiting without a proxy. It may never return, for example if the state
 /// directory was moved.
-const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
+const PROXY_OUTAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the proxy to close client connections before the container's network is torn down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -63,16 +63,18 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
     let outcome = match words.as_slice() {
-        [command] if command == CHECK_COMMAND => health::check(),
+        [command] if command == CHECK_COMMAND => health::run_health_check(),
         [command] if command == PLACEHOLDER_COMMAND => run_placeholder(),
         [command, words @ ..] if command == FORWARDER_COMMAND => block_on(forwarder::run(words)),
-        [command, service, words @ ..] if command == COMMAND => block_on(serve(service, words)),
+        [command, service, words @ ..] if command == STAND_IN_COMMAND => {
+            block_on(serve(service, words))
+        }
         [command, job, dependencies @ ..] if command == LOCK_COMMAND => {
-            block_on(lock::wait(job, dependencies))
+            block_on(lock::wait_for_lock(job, dependencies))
         }
         // `docker compose run` may add arguments.
-        [command, job, ..] if command == JOB_COMMAND => {
-            print(&format!(
+        [command, job, ..] if command == SKIPPED_JOB_COMMAND => {
+            print_to_stderr(&format!(
                 "sidecar: {job} did not run, because jobs are skipped under `sidecar connect`; to \
                  run it on this machine, add it to the arguments of `sidecar compose`"
             ));
@@ -83,7 +85,7 @@ pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     Some(match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            print(&format!("sidecar: {error}"));
+            print_to_stderr(&format!("sidecar: {error}"));
             ExitCode::FAILURE
         }
     })
@@ -152,7 +154,7 @@ async fn serve(service: &str, words: &[String]) -> io::Result<()> {
         () = stopped => {}
     }
     if let Some(channel) = &stand_in.channel {
-        let _ = timeout(STOP_TIMEOUT, channel.finish()).await;
+        let _ = timeout(STOP_TIMEOUT, channel.shut_down_and_wait()).await;
     }
     Ok(())
 }
@@ -179,15 +181,15 @@ impl StandIn<'_> {
     /// Connects to the proxy, and reconnects after each disconnect. Returns only if no proxy can
     /// ever connect again.
     async fn serve_proxies(&mut self) -> io::Error {
-        let mut pauses = Backoff::new(RETRY_MIN, RETRY_MAX);
-        self.log("waiting for a healthy instance");
+        let mut pauses = Backoff::new(RECONNECT_DELAY_MIN, RECONNECT_DELAY_MAX);
+        self.log_state_change("waiting for a healthy instance");
         if StandInChannel::connect(Path::new(PROXY_DIRECTORY)).is_err() {
             // Without a proxy to say whether the service is up, use the last known state.
-            self.sockets.restore();
+            self.sockets.reopen_stored_ports();
         }
         loop {
             if let Err(error) = self.serve_proxy(&mut pauses).await {
-                self.log(&match self.waited < PROXY_TIMEOUT {
+                self.log_state_change(&match self.waited < PROXY_OUTAGE_TIMEOUT {
                     true => format!("waiting for the sidecar proxy on this host: {error}"),
                     false => {
                         format!(
@@ -204,7 +206,7 @@ impl StandIn<'_> {
                 // Exit, so that Docker restarts the container and mounts the new directory.
                 return io::Error::other("the agent's state directory was removed");
             }
-            if self.waited >= PROXY_TIMEOUT {
+            if self.waited >= PROXY_OUTAGE_TIMEOUT {
                 self.refuse_clients();
             }
             let pause = pauses.next_delay();
@@ -224,7 +226,7 @@ impl StandIn<'_> {
     async fn serve_proxy(&mut self, pauses: &mut Backoff) -> io::Result<()> {
         let channel = StandInChannel::connect(Path::new(PROXY_DIRECTORY))?;
         let hello = Message::Hello {
-            version: VERSION,
+            version: PROTOCOL_VERSION,
             service: self.service.to_owned(),
             ports: self.sockets.ports(),
             can_close: true,
@@ -241,10 +243,10 @@ impl StandIn<'_> {
                 self.waited = Duration::ZERO;
             }
             match message {
-                Message::Open(port) => match self.sockets.get(port) {
+                Message::Open(port) => match self.sockets.get_or_open(port) {
                     Ok(socket) => {
                         channel.send(&Message::Socket, Some(socket)).await?;
-                        self.sockets.store();
+                        self.sockets.store_ports();
                     }
                     Err(error) => {
                         channel
@@ -254,16 +256,16 @@ impl StandIn<'_> {
                 },
                 Message::Close(port) => {
                     self.sockets.close(port);
-                    self.sockets.store();
+                    self.sockets.store_ports();
                 }
                 Message::Routed => {
                     pauses.reset();
                     self.is_routed_tx.send_replace(true);
-                    self.log("routed");
+                    self.log_state_change("routed");
                 }
                 Message::Down => {
                     self.is_routed_tx.send_replace(false);
-                    self.log(&format!(
+                    self.log_state_change(&format!(
                         "no healthy instance; try: sidecar explain {}",
                         self.service
                     ));
@@ -280,15 +282,15 @@ impl StandIn<'_> {
     }
 
     /// Logs a state, unless it is the previous one.
-    fn log(&mut self, state: &str) {
+    fn log_state_change(&mut self, state: &str) {
         if self.last_line != state {
-            print(&format!("stand-in for {}: {state}", self.service));
+            print_to_stderr(&format!("stand-in for {}: {state}", self.service));
             state.clone_into(&mut self.last_line);
         }
     }
 }
 
 /// Prints a line to stderr. Errors are ignored, as there is nowhere to report them.
-fn print(line: &str) {
+fn print_to_stderr(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }

@@ -15,7 +15,7 @@ use socket2::{Domain, Socket, Type};
 /// proxy runs, so that clients wait.
 const PORTS_FILE: &str = "ports";
 /// Maximum number of clients that wait at a port.
-const BACKLOG: i32 = 4096;
+const LISTEN_BACKLOG: i32 = 4096;
 
 pub(super) struct Sockets(Vec<(PortKey, Socket)>);
 
@@ -25,23 +25,23 @@ impl Sockets {
     pub(super) fn open(ports: Vec<PortKey>) -> io::Result<Self> {
         let mut sockets = Self(Vec::new());
         for port in ports.into_iter().filter(|port| port.0 == Protocol::Udp) {
-            sockets.get(port)?;
+            sockets.get_or_open(port)?;
         }
         Ok(sockets)
     }
 
     /// Opens the ports that the container had when it last ran.
-    pub(super) fn restore(&mut self) {
+    pub(super) fn reopen_stored_ports(&mut self) {
         let earlier = std::fs::read_to_string(PORTS_FILE).unwrap_or_default();
         for port in earlier.lines().filter_map(parse_port) {
             // Ignore failure: if the service still has this port, the proxy requests it again and
             // reports the error.
-            let _ = self.get(port);
+            let _ = self.get_or_open(port);
         }
     }
 
-    /// Stores the open ports for [`Self::restore`].
-    pub(super) fn store(&self) {
+    /// Stores the open ports for [`Self::reopen_stored_ports`].
+    pub(super) fn store_ports(&self) {
         let lines = Vec::from_iter(self.ports().into_iter().map(format_port));
         // Ignore a full disk: the proxy requests the ports again after a restart.
         let _ = std::fs::write(PORTS_FILE, lines.join("\n"));
@@ -70,7 +70,7 @@ impl Sockets {
     }
 
     /// Returns the socket of a port, and opens it if necessary.
-    pub(super) fn get(&mut self, port: PortKey) -> io::Result<BorrowedFd<'_>> {
+    pub(super) fn get_or_open(&mut self, port: PortKey) -> io::Result<BorrowedFd<'_>> {
         let index = self
             .0
             .iter()
@@ -108,7 +108,7 @@ fn bind((protocol, number): PortKey, ip: IpAddr) -> io::Result<Socket> {
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     if protocol == Protocol::Tcp {
-        socket.listen(BACKLOG)?;
+        socket.listen(LISTEN_BACKLOG)?;
     }
     Ok(socket)
 }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::PROXY_DIRECTORY;
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for the agent's reply, for which it may query Docker.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -28,6 +28,6 @@ pub(super) async fn wait_for_callers(service: &str) {
         if !matches!(reply, Ok(Ok(Reply::Held(_)))) {
             return;
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(STOP_POLL_INTERVAL).await;
     }
 }

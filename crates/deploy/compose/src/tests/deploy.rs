@@ -65,7 +65,7 @@ impl Host {
         };
         self.changes.outdated = names(outdated);
         let words = release
-            .steps(&mut self.changes)
+            .plan_steps(&mut self.changes)
             .into_iter()
             .map(|step| match step {
                 Step::Start(services) => format!("start {}", services.join(" ")),
@@ -410,7 +410,9 @@ fn dry_runs_of_both_major_versions_name_the_outdated_containers() {
         let report =
             String::from_iter(events.map(|event| format!("{prefix} Container {event} \n")));
         assert_eq!(
-            dry_run::parse(&report, &containers).unwrap().outdated,
+            dry_run::parse_dry_run_output(&report, &containers)
+                .unwrap()
+                .outdated,
             names("api-1 web-1")
         );
     }
@@ -428,7 +430,7 @@ fn dry_run_that_is_unreadable_or_replaces_a_network_is_an_error() {
             "new settings of the network shop_default",
         ),
     ] {
-        let error = dry_run::parse(report, &[&container("api-1")]).unwrap_err();
+        let error = dry_run::parse_dry_run_output(report, &[&container("api-1")]).unwrap_err();
         assert!(format!("{error:?}").contains(expected), "{error:?}");
     }
 }
@@ -443,7 +445,7 @@ fn hook_runs_with_its_settings() {
         environment: vec!["PID=1".into()],
         ..Exec::default()
     };
-    assert_eq!(project.services["web"].pre_stop[0].exec(), expected);
+    assert_eq!(project.services["web"].pre_stop[0].to_exec(), expected);
 }
 
 #[test]
@@ -462,7 +464,7 @@ fn service_that_moves_here_keeps_its_mode() {
             },
         );
         let mut plan = Plan::new(&project, names("db"), Some(&previous), &cluster, &[]);
-        plan.inherit_modes();
+        plan.inherit_proxy_modes();
         assert_eq!(plan.placement.http, names(expected), "{mode} {earlier}");
     }
 }

@@ -1,7 +1,7 @@
 //! Podman and rootless engines.
 
 use super::*;
-use crate::preflight::{check_links, check_rootless_engine};
+use crate::preflight::{check_links, check_rootless_docker};
 
 #[test]
 fn podman_runs_only_what_needs_no_link() {
@@ -24,7 +24,7 @@ fn rootless_engine_runs_only_what_gets_no_calls() {
 
     let containers = recreation::containers_of(&file(&project, "worker", ""));
     let plan = Plan::new(&project, names("worker"), None, &cluster, &containers);
-    assert!(check_rootless_engine(&plan,).is_none());
+    assert!(check_rootless_docker(&plan,).is_none());
 
     cluster.is_guest = true;
     assert!(!failed_checks(&project, "db", &cluster, &[]).contains("rootless"));

@@ -7,7 +7,7 @@ use docker::ContainerState;
 use super::*;
 use crate::{
     data::{
-        homes::{accept_copies, new_homes},
+        homes::{new_homes, record_forced_copies},
         local::empty_mount,
     },
     deploy::{Changes, Release, Step},
@@ -67,7 +67,7 @@ fn outcome(
     let mut plan = Plan::new(project, names(now), Some(&previous), cluster, &[]);
     let failed_checks = preflight::failed_checks(&plan, &[]).into_iter();
     let codes = failed_checks.map(|check| check.id.code).collect();
-    accept_copies(&mut plan);
+    record_forced_copies(&mut plan);
     let reason = new_homes(&plan).first().map(|(_, reason)| *reason);
     (codes, reason, plan.placement.copies.contains("db"))
 }
@@ -248,7 +248,7 @@ fn job_runs_again_once_its_data_has_another_home() {
             plan: &plan,
             project: &project,
         }
-        .steps(&mut Changes::default());
+        .plan_steps(&mut Changes::default());
         assert_eq!(steps == [Step::Job("migrate")], runs, "{reason:?} {day}");
     }
 }

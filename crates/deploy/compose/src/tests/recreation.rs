@@ -7,7 +7,7 @@ use crate::{
         renewal::{has_older_image, renew_stand_ins},
     },
     plan::Drawback,
-    project::targets::{self, PROJECT_VARIABLE},
+    project::targets::{self, PROJECT_NAME_PLACEHOLDER},
 };
 
 /// The containers that `up` would create from an override file. Their settings text serves as their
@@ -36,10 +36,10 @@ pub(super) fn containers_of(file: &str) -> Vec<LocalContainer> {
             image: value("image:").as_str().map(str::to_owned),
             entrypoint: serde_json::from_value(value("entrypoint:")).unwrap_or_default(),
             links: links
-                .filter_map(|link| targets::parse_link(link, PROJECT_VARIABLE))
+                .filter_map(|link| targets::parse_link(link, PROJECT_NAME_PLACEHOLDER))
                 .collect(),
             targets: texts
-                .filter_map(|alias| targets::parse_alias(alias, PROJECT_VARIABLE))
+                .filter_map(|alias| targets::parse_alias(alias, PROJECT_NAME_PLACEHOLDER))
                 .collect(),
             stop_timeout: value("stop_grace_period:")
                 .as_str()
@@ -167,7 +167,7 @@ fn caller_without_a_link_gets_it_in_the_first_move_unless_it_has_data() {
 #[test]
 fn stand_in_of_0_4_0_stays_until_its_service_moves() {
     let first = |name| {
-        BTreeMap::from_iter(sys::release_fixtures::files(name))
+        BTreeMap::from_iter(sys::release_fixtures::fixture_files(name))
             .remove("4543c6b2")
             .unwrap()
     };

@@ -10,7 +10,7 @@ use super::{
     homes::with_home,
     *,
 };
-use crate::{options::Stage, rules::data::redirected_by_image};
+use crate::{options::Stage, rules::data::image_data_path_error};
 
 /// A deploy on web-01. The other host is web-02.
 struct Scenario {
@@ -225,7 +225,7 @@ fn changed_mounts() -> String {
     orphan.records[0].service = "postgres".into();
     let new_image = page::section(
         "DataAtRisk: the new image has another PGDATA (deploy and up)",
-        [redirected_by_image("db", "PGDATA", "/data", "/data/18", FixWording::Up).problem],
+        [image_data_path_error("db", "PGDATA", "/data", "/data/18", FixWording::Up).problem],
     );
     [
         remounted("pgdata:/data", FileState::None)

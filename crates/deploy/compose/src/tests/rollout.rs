@@ -99,11 +99,12 @@ async fn deploy(world: &FakeState, project: &Project, fault: Option<(Fault, usiz
         changes
             .outdated
             .extend(fake.is_outdated(container).then(id));
-        changes
-            .listeners
-            .extend(fake.listeners(container).map(|listeners| (id(), listeners)));
+        changes.listeners.extend(
+            fake.listening_sockets(container)
+                .map(|listeners| (id(), listeners)),
+        );
     }
-    let steps = release.steps(&mut changes);
+    let steps = release.plan_steps(&mut changes);
     let rollout = Rollout {
         release,
         engine: &fake,
@@ -510,7 +511,7 @@ async fn drain_of_an_operator_outlasts_a_failed_release() {
 async fn independent_services_share_their_watch_and_fail_by_themselves() {
     let services = json!({ "a": {}, "b": {}, "c": {}, "worker": {} });
     let world = running(&services).await;
-    assert!(world.record.is_portless("worker") && !world.record.is_portless("a"));
+    assert!(world.record.listens_on_no_port("worker") && !world.record.listens_on_no_port("a"));
     let mut project = with_image(&services, "new");
     project.services.get_mut("b").unwrap().image = Some(CRASHES.into());
     let start = Instant::now();

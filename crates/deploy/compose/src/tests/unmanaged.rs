@@ -90,8 +90,8 @@ fn unread_file_matters_for_each_database_that_would_start() {
     assert!(is_override_read(&meant, &meant) && !is_override_read(&plain, &meant));
     for chosen in ["web", "db"] {
         let plan = Plan::new(&plain, names(chosen), None, &cluster, &[]);
-        assert_eq!(unplanned_data(&plan, &plain), ["db"]);
-        assert!(unplanned_data(&plan, &meant).is_empty());
+        assert_eq!(unplanned_stateful_services(&plan, &plain), ["db"]);
+        assert!(unplanned_stateful_services(&plan, &meant).is_empty());
     }
 }
 

@@ -118,7 +118,7 @@ pub(crate) fn upgrade_report(report: &mut HostReport) {
 
 /// Rewords the `--force` hints of hosts before version 0.8.0, which use these exact words even with
 /// `--move-data`.
-pub(crate) fn reword_force(report: &mut HostReport, advice: FixWording) {
+pub(crate) fn reword_force_hints(report: &mut HostReport, advice: FixWording) {
     let checks = report
         .failed_checks
         .iter_mut()

@@ -53,12 +53,12 @@ impl AlreadyFailing {
 
     /// Gives each already failing service its own steps, after the other services of its original
     /// step.
-    pub fn isolate(&self, steps: &[RunStep]) -> Vec<RunStep> {
+    pub fn isolate_failing_services(&self, steps: &[RunStep]) -> Vec<RunStep> {
         let mut isolated = Vec::new();
         for step in steps {
             match step {
                 RunStep::Release(stages)
-                    if subjects(step).any(|name| self.services.contains(name)) =>
+                    if step_services(step).any(|name| self.services.contains(name)) =>
                 {
                     isolated.extend(filter_stages(stages, |name| !self.services.contains(name)));
                     for service in &self.services {
@@ -72,8 +72,8 @@ impl AlreadyFailing {
     }
 
     /// Notes the failure of an isolated step. Returns `false` for the step of any other service.
-    pub fn give_up(&mut self, step: &RunStep) -> bool {
-        let Some(service) = subjects(step).find(|name| self.services.contains(*name)) else {
+    pub fn record_isolated_failure(&mut self, step: &RunStep) -> bool {
+        let Some(service) = step_services(step).find(|name| self.services.contains(*name)) else {
             return false;
         };
         self.given_up.insert(service.clone());
@@ -82,10 +82,10 @@ impl AlreadyFailing {
 
     /// Whether a step is skipped because a service was given up. As after any failure, nothing is
     /// removed from then on.
-    pub fn skips(&self, step: &RunStep) -> bool {
+    pub fn should_skip(&self, step: &RunStep) -> bool {
         let removes = stages(step).any(|stage| stage.kind == StageKind::Remove);
         (removes && !self.given_up.is_empty())
-            || subjects(step).any(|name| self.given_up.contains(name))
+            || step_services(step).any(|name| self.given_up.contains(name))
     }
 }
 
@@ -97,7 +97,7 @@ fn stages(step: &RunStep) -> impl Iterator<Item = &Stage> {
     stages.iter().map(|(_, stage)| stage)
 }
 
-fn subjects(step: &RunStep) -> impl Iterator<Item = &String> {
+fn step_services(step: &RunStep) -> impl Iterator<Item = &String> {
     stages(step).flat_map(|stage| &stage.subjects)
 }
 
@@ -140,15 +140,18 @@ mod tests {
             step(0, StageKind::Remove, &[]),
         ];
         let mut failing = AlreadyFailing::new(&[worker], &steps);
-        let steps = failing.isolate(&steps);
+        let steps = failing.isolate_failing_services(&steps);
         let names = steps
             .iter()
-            .map(|step| String::from_iter(subjects(step).cloned()));
+            .map(|step| String::from_iter(step_services(step).cloned()));
         assert!(names.eq(["web", "worker", "web", "worker", ""]));
-        assert!(!steps.iter().any(|step| failing.skips(step)));
+        assert!(!steps.iter().any(|step| failing.should_skip(step)));
 
-        assert!(!failing.give_up(&steps[0]) && failing.give_up(&steps[1]));
-        let skipped = steps[2..].iter().map(|step| failing.skips(step));
+        assert!(
+            !failing.record_isolated_failure(&steps[0])
+                && failing.record_isolated_failure(&steps[1])
+        );
+        let skipped = steps[2..].iter().map(|step| failing.should_skip(step));
         assert!(skipped.eq([false, true, true]));
     }
 }

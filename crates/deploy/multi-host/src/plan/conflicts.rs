@@ -9,7 +9,7 @@ use sys::text::format_list;
 use super::{
     facts::{Host, contains_name},
     mounts::Mounts,
-    moves::{Location, Storage, describe_usage},
+    moves::{MountLocation, Storage, describe_usage},
 };
 use crate::messages::DataMount;
 
@@ -34,7 +34,7 @@ pub(super) fn conflict_error(
             let [old, new] = [from, to].map(|host| &hosts[*host]);
             fixes.push(how_to_move(name, old, new, advice));
             // Data that was moved before is not a cache.
-            if new.data(name) != DataState::HandedOver {
+            if new.data_state(name) != DataState::HandedOver {
                 fixes.push(format!("if {name} only keeps a cache, {disposable}"));
             }
             format!(
@@ -109,7 +109,7 @@ impl<'a> DataCopies<'a> {
         let listed = Vec::from_iter(
             (0..hosts.len()).filter(|host| contains_name(&hosts[*host].listed, name)),
         );
-        let has_copy = |host: &usize| match mounts.data(*host, name) {
+        let has_copy = |host: &usize| match mounts.data_state(*host, name) {
             DataState::Here => true,
             DataState::HandedOver => listed == [*host],
             DataState::None | DataState::Declared => false,
@@ -121,9 +121,9 @@ impl<'a> DataCopies<'a> {
         }
         for host in holders {
             let destination = &hosts[host].destination;
-            let is_current = mounts.data(host, name) == DataState::Here;
+            let is_current = mounts.data_state(host, name) == DataState::Here;
             for mount in hosts[host].data_mounts(name) {
-                if let Ok(extent) = storage.measure(Location { host, mount })
+                if let Ok(extent) = storage.measure(MountLocation { host, mount })
                     && (is_current || extent.has_data)
                 {
                     copies.summaries.push(format!(
@@ -144,7 +144,7 @@ impl<'a> DataCopies<'a> {
 /// Says how to move a service, including what has to change before `--move-data` is accepted.
 fn how_to_move(name: &str, old: &Host, new: &Host, advice: FixWording) -> String {
     let (mounts, to) = (old.data_mounts(name), &new.destination);
-    let flag = advice.project_flag("--move-data");
+    let flag = advice.how_to_pass_project_flag("--move-data");
     let is_project =
         |mount: &&DataMount| Path::new(&old.description.directory).starts_with(&mount.source);
     let has_target = |mount: &DataMount| {
@@ -169,7 +169,7 @@ fn how_to_move(name: &str, old: &Host, new: &Host, advice: FixWording) -> String
             "the data is in an anonymous volume, so to move it, first mount a named volume at \
              {paths} in the Compose file, and then {flag}"
         )
-    } else if new.data(name) == DataState::HandedOver {
+    } else if new.data_state(name) == DataState::HandedOver {
         format!(
             "to move the data, first move any old copy on {to} to a backup directory, and then \
              {flag}"

@@ -8,7 +8,7 @@ use problem::Problem;
 
 use super::{
     conflicts,
-    facts::{Host, UpOptions, services},
+    facts::{Host, UpOptions, all_services},
     inputs::{self, InputCopy},
     mounts::Mounts,
     moves::{self, Move, Storage},
@@ -38,9 +38,9 @@ pub fn plan(
     failed_checks.extend(of_hosts.filter(|check| !check.is_about_data()).cloned());
     let mut copies = inputs::plan(hosts, options, storage, &mut moves, &mut failed_checks);
 
-    let mut outcomes = vec![inputs::preflight(&mut copies, hosts, storage)];
+    let mut outcomes = vec![inputs::check_copies(&mut copies, hosts, storage)];
     if options.deploy.move_data {
-        outcomes.push(moves::preflight(&mut moves, hosts, project, storage));
+        outcomes.push(moves::check_moves(&mut moves, hosts, project, storage));
     }
     let problems = outcomes
         .into_iter()
@@ -66,26 +66,26 @@ fn apply_data_rule(
         CopyMode::No
     };
     let mut moves = Vec::new();
-    for Service { name, .. } in services(mounts.hosts) {
+    for Service { name, .. } in all_services(mounts.hosts) {
         let facts = mounts.data_facts(name);
         // A service that is excluded from the run does not move.
         if !options.includes(name) {
             failed.extend(facts.into_iter().flat_map(|host| host.risks));
             continue;
         }
-        let decision = data::apply(name, &facts, copying, options.advice());
+        let decision = data::apply(name, &facts, copying, options.fix_wording());
         failed.extend(decision.failed_checks);
         if let Some(conflict) = &decision.conflict {
             failed.push(conflicts::conflict_error(
                 name,
                 conflict,
                 mounts,
-                options.advice(),
+                options.fix_wording(),
                 storage,
             ));
         }
         if let Some((from, to)) = decision.change_of_home {
-            moves::add(&mut moves, mounts.hosts, name, from, to);
+            moves::add_move(&mut moves, mounts.hosts, name, from, to);
         }
     }
     moves
@@ -104,7 +104,7 @@ fn check_lost_directory(mounts: &Mounts<'_>) -> Option<FailedCheck> {
     let checks = hosts.iter().enumerate().filter_map(|(index, host)| {
         let services = host.report.services.iter();
         let mount = services
-            .filter(|service| mounts.data(index, &service.name) == DataState::Declared)
+            .filter(|service| mounts.data_state(index, &service.name) == DataState::Declared)
             .flat_map(|service| &service.data_mounts)
             .find(|mount| Path::new(&mount.source).starts_with(&host.description.directory))?;
         let DataMount {

@@ -28,7 +28,7 @@ pub struct UpOptions {
 }
 
 impl UpOptions {
-    pub fn request(&self, stage: Stage) -> StageRequest {
+    pub fn stage_request(&self, stage: Stage) -> StageRequest {
         let stage = Stage {
             covers_all_hosts: self.skip.is_empty(),
             has_move_flag: self.deploy.move_data,
@@ -37,7 +37,7 @@ impl UpOptions {
         StageRequest::new(self.deploy.clone(), self.commit.clone(), stage)
     }
 
-    pub(crate) fn advice(&self) -> FixWording {
+    pub(crate) fn fix_wording(&self) -> FixWording {
         FixWording::for_up(&self.services, self.deploy.move_data)
     }
 
@@ -106,7 +106,7 @@ impl Host {
     }
 
     /// Returns the mounts, secrets and configs of the services that this run deploys on the host.
-    pub(crate) fn inputs(&self, options: &UpOptions) -> impl Iterator<Item = &MountInput> {
+    pub(crate) fn mount_inputs(&self, options: &UpOptions) -> impl Iterator<Item = &MountInput> {
         let is_deployed = |name: &str| {
             self.service(name).is_some_and(|service| {
                 service.is_local && (service.is_job || options.includes(name))
@@ -118,7 +118,7 @@ impl Host {
             .filter(move |input| is_deployed(&input.mount.service))
     }
 
-    pub fn action(&self, name: &str) -> Option<Action> {
+    pub fn action_for(&self, name: &str) -> Option<Action> {
         self.work
             .actions
             .iter()
@@ -126,7 +126,7 @@ impl Host {
             .map(|(_, action)| *action)
     }
 
-    pub(super) fn data(&self, name: &str) -> DataState {
+    pub(super) fn data_state(&self, name: &str) -> DataState {
         self.service(name)
             .map_or(DataState::None, |service| service.data)
     }
@@ -149,7 +149,7 @@ impl Host {
 
 /// Returns the services of all hosts, without duplicates. A host's own override file may add a
 /// service.
-pub(super) fn services(hosts: &[Host]) -> Vec<&Service> {
+pub(super) fn all_services(hosts: &[Host]) -> Vec<&Service> {
     let mut all = Vec::<&Service>::new();
     for service in hosts.iter().flat_map(|host| &host.report.services) {
         if all.iter().all(|known| known.name != service.name) {

@@ -1,20 +1,20 @@
 //! Plans copies of *inputs*: the mounts, secrets and configs that a service reads from its host. A
 //! new host needs these files too, or its containers would serve from an empty directory.
 //!
-//! Mounts in which services store data are handled by the data rule (`compose::rules::data`). This
-//! module covers all others.
+//! Mounts in which services store data are handled by the data rule (`compose::rules::data_state`).
+//! This module covers all others.
 
 use compose::rules::{DataState, FailedCheck};
 use problem::{Error, Problem};
 
 use super::{
     facts::{Host, UpOptions, contains_name},
-    mounts::writers,
-    moves::{self, Location, Move, Storage, Transfer, describe_space_shortage},
+    mounts::services_writing_to,
+    moves::{self, MountLocation, Move, Storage, Transfer, describe_space_shortage},
 };
 use crate::messages::{Access, DataMount, HostFiles, MountInput};
 
-const PART: &str = "files";
+const PROBLEM_COMPONENT: &str = "files";
 
 /// A copy between hosts for which no service has to stop. Hosts are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,9 +75,9 @@ pub(super) fn plan(
 ) -> Vec<InputCopy> {
     let mut copies = Vec::new();
     for (to, host) in hosts.iter().enumerate() {
-        for new in host.inputs(options) {
+        for new in host.mount_inputs(options) {
             let name = &new.mount.service;
-            let writers = writers(hosts, new);
+            let writers = services_writing_to(hosts, new);
             let carrier = moves.iter_mut().find(|planned| {
                 writers
                     .iter()
@@ -102,7 +102,7 @@ pub(super) fn plan(
             // A service with `data: false` brings no files to this host, so the reader still needs
             // a copy.
             let is_disposable =
-                |writer: &str| host.will_run(writer) && host.data(writer) == DataState::None;
+                |writer: &str| host.will_run(writer) && host.data_state(writer) == DataState::None;
             let writer = writers
                 .into_iter()
                 .filter(|writer| writer != name && !is_disposable(writer))
@@ -122,13 +122,13 @@ pub(super) fn plan(
                 // A move takes every writable file of its services along.
                 Some(_) if is_moving && old.access == Access::Config => {}
                 Some(InputAction::Move) if options.deploy.move_data => {
-                    moves::add(moves, hosts, name, from, to);
+                    moves::add_move(moves, hosts, name, from, to);
                 }
                 Some(InputAction::Copy) if options.deploy.move_data => {
                     if old.is_written || (writer.is_some() && !has_local_writer) {
                         failed.push(pair.separate_copy_warning().into());
                     }
-                    copies.push(pair.copy());
+                    copies.push(pair.to_input_copy());
                 }
                 // The service that writes these files runs on this host too, so the checks of its
                 // data already decide which files are here.
@@ -158,7 +158,7 @@ fn running_reader_warning(host: &Host, input: &MountInput) -> Option<Problem> {
             host.destination,
             input.display_name()
         );
-        Problem::warning(PART, what).fix(format!(
+        Problem::warning(PROBLEM_COMPONENT, what).fix(format!(
             "after the move, deploy again with --recreate {name}"
         ))
     })
@@ -173,7 +173,7 @@ fn left_behind_warning(hosts: &[Host], planned: &Move, input: &MountInput) -> Op
     let [from, to] = [planned.from, planned.to].map(|host| &hosts[host].destination);
     let writers = planned.services.join(", ");
     let problem = Problem::warning(
-        PART,
+        PROBLEM_COMPONENT,
         format!(
             "{name} keeps reading the old copy of {} on {from}",
             input.display_name()
@@ -213,7 +213,7 @@ impl InputPair<'_> {
             HostFiles::None if may_move => InputAction::Move,
             HostFiles::None => InputAction::Copy,
             HostFiles::Some(_) if new.is_in_use && !is_handed_over => return None,
-            HostFiles::Some(_) => match self.are_equal(storage) {
+            HostFiles::Some(_) => match self.have_equal_files(storage) {
                 Some(true) => return None,
                 Some(false) if may_move && old.is_written => InputAction::Move,
                 Some(false) => InputAction::Warning("differs from the one"),
@@ -225,25 +225,25 @@ impl InputPair<'_> {
     }
 
     /// Compares the files of both hosts; `None` if they are unreadable or too large.
-    fn are_equal(&self, storage: &mut dyn Storage) -> Option<bool> {
+    fn have_equal_files(&self, storage: &mut dyn Storage) -> Option<bool> {
         if let (HostFiles::Some(Some(old)), HostFiles::Some(Some(new))) =
             (self.old.host_files, self.new.host_files)
         {
             return Some(old == new);
         }
-        let Transfer { source, target, .. } = self.copy().transfer;
-        let old = storage.digest(Location {
+        let Transfer { source, target, .. } = self.to_input_copy().transfer;
+        let old = storage.digest(MountLocation {
             host: self.from,
             mount: &source,
         })?;
-        let new = storage.digest(Location {
+        let new = storage.digest(MountLocation {
             host: self.to,
             mount: &target,
         })?;
         Some(old.listing == new.listing && old.contents? == new.contents?)
     }
 
-    fn copy(&self) -> InputCopy {
+    fn to_input_copy(&self) -> InputCopy {
         let source = DataMount {
             source: self
                 .old
@@ -263,19 +263,21 @@ impl InputPair<'_> {
         }
     }
 
-    fn hosts(&self) -> [&str; 2] {
+    fn host_names(&self) -> [&str; 2] {
         [self.from, self.to].map(|host| &*self.hosts[host].destination)
     }
 
     fn missing_input_error(&self, options: &UpOptions) -> Problem {
-        let ([from, to], name) = (self.hosts(), &self.new.mount.service);
+        let ([from, to], name) = (self.host_names(), &self.new.mount.service);
         let what = format!(
             "{name} would start on {to} without the content of {}",
             self.new.display_name()
         );
         let copy = format!(
             "to copy it, {}",
-            options.advice().project_flag("--move-data")
+            options
+                .fix_wording()
+                .how_to_pass_project_flag("--move-data")
         );
         let (cause, fix) = match self.writer {
             Some(writer) => (
@@ -289,11 +291,13 @@ impl InputPair<'_> {
             None => (format!("only {from} has it"), copy),
         };
         let fix = format!("{fix}; if {name} does not need it on {to}, use --force");
-        Problem::failed(PART, what).because(cause).fix(fix)
+        Problem::failed(PROBLEM_COMPONENT, what)
+            .because(cause)
+            .fix(fix)
     }
 
     fn warning(&self, relation: &str) -> Problem {
-        let ([from, to], name) = (self.hosts(), &self.new.mount.service);
+        let ([from, to], name) = (self.host_names(), &self.new.mount.service);
         let what = format!(
             "{}, which {name} mounts on {to}, {relation} on {from}",
             self.new.display_name()
@@ -302,7 +306,8 @@ impl InputPair<'_> {
             Some(writer) => same_host_advice(name, writer),
             None => format!("copy them from {from}"),
         };
-        Problem::warning(PART, what).fix(format!("if {name} needs the same files, {fix}"))
+        Problem::warning(PROBLEM_COMPONENT, what)
+            .fix(format!("if {name} needs the same files, {fix}"))
     }
 
     fn separate_copy_warning(&self) -> Problem {
@@ -318,7 +323,7 @@ impl InputPair<'_> {
 }
 
 /// Fills in the sizes, and drops the copies that another one covers. Returns the errors.
-pub(crate) fn preflight(
+pub(crate) fn check_copies(
     copies: &mut Vec<InputCopy>,
     hosts: &[Host],
     storage: &mut dyn Storage,
@@ -346,18 +351,18 @@ pub(crate) fn preflight(
             continue;
         }
         *bytes = storage
-            .measure(Location {
+            .measure(MountLocation {
                 host: from,
                 mount: source,
             })?
             .used_bytes;
-        let existing = storage.measure(Location {
+        let existing = storage.measure(MountLocation {
             host: to,
             mount: target,
         })?;
         let needed = *bytes + earlier().map(|other| other.bytes).sum::<u64>();
         let error = Problem::failed(
-            PART,
+            PROBLEM_COMPONENT,
             format!("cannot copy {} to {}", source.source, hosts[to].destination),
         );
         if existing.has_data {

@@ -10,7 +10,7 @@ use compose::rules::{DataState, FailedCheck, HostFacts};
 
 use super::{
     facts::{Host, contains_name},
-    moves::{Location, Storage, counterpart},
+    moves::{MountLocation, Storage, matching_mount_on_host},
 };
 use crate::messages::{Access, MountInput};
 
@@ -56,15 +56,15 @@ impl<'a> Mounts<'a> {
         Self { hosts, classes }
     }
 
-    fn class(&self, host: usize, name: &str) -> MountClass {
+    fn mount_class(&self, host: usize, name: &str) -> MountClass {
         self.classes
             .get(&(host, name))
             .copied()
             .unwrap_or(MountClass::AsReported(DataState::None))
     }
 
-    pub(super) fn data(&self, host: usize, name: &str) -> DataState {
-        match self.class(host, name) {
+    pub(super) fn data_state(&self, host: usize, name: &str) -> DataState {
+        match self.mount_class(host, name) {
             MountClass::AsReported(data) => data,
             MountClass::MissingFile => DataState::None,
             MountClass::SharedStorage => DataState::Declared,
@@ -75,7 +75,7 @@ impl<'a> Mounts<'a> {
     pub(super) fn failed_checks(&self, host: usize) -> impl Iterator<Item = &FailedCheck> {
         let reported = self.hosts[host].report.failed_checks.iter();
         reported.filter(move |check| {
-            self.class(host, &check.problem.subject) != MountClass::MissingFile
+            self.mount_class(host, &check.problem.subject) != MountClass::MissingFile
         })
     }
 
@@ -86,7 +86,7 @@ impl<'a> Mounts<'a> {
             HostFacts {
                 display_name: &host.destination,
                 member: &host.description.name,
-                data: self.data(index, name),
+                data: self.data_state(index, name),
                 home: host
                     .service(name)
                     .and_then(|service| service.home.as_deref()),
@@ -100,7 +100,7 @@ impl<'a> Mounts<'a> {
 
 /// Whether a host runs a service without data, and has a file for one of its writable mounts.
 fn has_only_config(host: &Host, name: &str) -> bool {
-    host.data(name) == DataState::None
+    host.data_state(name) == DataState::None
         && host.report.inputs.iter().any(|input| {
             input.mount.service == name
                 && input.is_in_use
@@ -117,15 +117,15 @@ fn shares_storage_with_home(
     storage: &mut dyn Storage,
 ) -> bool {
     let runs_on_data = |other: &usize| {
-        hosts[*other].data(name) == DataState::Here
+        hosts[*other].data_state(name) == DataState::Here
             && contains_name(&hosts[*other].description.services, name)
     };
     let [home] = Vec::from_iter((0..hosts.len()).filter(runs_on_data))[..] else {
         return false;
     };
     let is_shared_or_empty = |mount| {
-        let target = Location { host, mount };
-        let source = counterpart(hosts, home, mount);
+        let target = MountLocation { host, mount };
+        let source = matching_mount_on_host(hosts, home, mount);
         source.and_then(|source| storage.is_shared(source, target)) == Some(true)
             || storage.measure(target).is_ok_and(|extent| !extent.has_data)
     };
@@ -135,7 +135,7 @@ fn shares_storage_with_home(
 
 /// Returns the services whose data directory contains the source of this mount, as `./storage`
 /// contains `./storage/public`.
-pub(super) fn writers<'a>(hosts: &'a [Host], input: &MountInput) -> Vec<&'a str> {
+pub(super) fn services_writing_to<'a>(hosts: &'a [Host], input: &MountInput) -> Vec<&'a str> {
     let mut writers = Vec::new();
     for host in hosts {
         for outer in host

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::{FailedCheck, FixWording, data::redirected_by_image};
+use compose::rules::{FailedCheck, FixWording, data::image_data_path_error};
 use jiff::Timestamp;
 use problem::{Error, Problem, shell_quote};
 
@@ -37,24 +37,24 @@ pub struct Transfer {
 
 /// A volume or directory on the host with this index.
 #[derive(Debug, Clone, Copy)]
-pub struct Location<'a> {
+pub struct MountLocation<'a> {
     pub host: usize,
     pub mount: &'a DataMount,
 }
 
 /// Queries to the hosts about their files.
 pub trait Storage {
-    fn measure(&mut self, location: Location<'_>) -> Result<DiskUsage, Error>;
+    fn measure(&mut self, location: MountLocation<'_>) -> Result<DiskUsage, Error>;
     /// Whether both locations are the same storage, as with NFS; `None` if the hosts cannot tell.
-    fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool>;
+    fn is_shared(&mut self, source: MountLocation<'_>, target: MountLocation<'_>) -> Option<bool>;
 
     /// Checksums the files at a location. Returns `None` if the host cannot read them, or is too
     /// old for this request.
-    fn digest(&mut self, location: Location<'_>) -> Option<MountDigest>;
+    fn digest(&mut self, location: MountLocation<'_>) -> Option<MountDigest>;
 }
 
 /// Adds the move of a service, merged with the moves of the services that share something with it.
-pub(super) fn add(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: usize, to: usize) {
+pub(super) fn add_move(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: usize, to: usize) {
     let host = &hosts[from];
     let overlap = |one: &DataMount, other: &DataMount| {
         relative_source(one, other)
@@ -87,13 +87,13 @@ pub(super) fn add(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: usize
 }
 
 /// Fills in the transfers of the moves. Returns errors and warnings.
-pub fn preflight(
+pub fn check_moves(
     moves: &mut [Move],
     hosts: &[Host],
     project: &str,
     storage: &mut dyn Storage,
 ) -> Result<Vec<Problem>, Error> {
-    let mut preflight = Preflight {
+    let mut preflight = MoveChecker {
         hosts,
         storage,
         needed_bytes: BTreeMap::new(),
@@ -136,7 +136,7 @@ pub fn preflight(
     Ok(preflight.problems)
 }
 
-struct Preflight<'a> {
+struct MoveChecker<'a> {
     hosts: &'a [Host],
     storage: &'a mut dyn Storage,
     /// The disk space needed so far, by index of the receiving host.
@@ -146,10 +146,10 @@ struct Preflight<'a> {
     problems: Vec<Problem>,
 }
 
-impl Preflight<'_> {
+impl MoveChecker<'_> {
     fn add_transfer(&mut self, planned: &mut Move, mount: &DataMount) -> Result<(), Error> {
         let host = planned.from;
-        let source = Location { host, mount };
+        let source = MountLocation { host, mount };
         let name = &source.mount.service;
         let old = &self.hosts[planned.from].destination;
         let new = &self.hosts[planned.to].destination;
@@ -160,7 +160,7 @@ impl Preflight<'_> {
         if original.is_of_project {
             return Ok(());
         }
-        let Some(target) = counterpart(self.hosts, planned.to, source.mount) else {
+        let Some(target) = matching_mount_on_host(self.hosts, planned.to, source.mount) else {
             let problem = refusal(format!(
                 "the Compose file has no bind mount or local named volume at {} to copy the data \
                  into",
@@ -181,7 +181,7 @@ impl Preflight<'_> {
             let rival = planned.transfers.remove(position).source;
             if self
                 .storage
-                .measure(Location {
+                .measure(MountLocation {
                     host,
                     mount: &rival,
                 })?
@@ -224,8 +224,9 @@ impl Preflight<'_> {
                 describe_usage(&original),
                 describe_usage(&existing)
             ));
-            self.problems
-                .push(offer_both_copies(problem, old, new, &existing, is_shared));
+            self.problems.push(add_fixes_for_both_copies(
+                problem, old, new, &existing, is_shared,
+            ));
         } else if let Some(cause) = describe_space_shortage(path, existing.free_bytes, *needed) {
             self.problems
                 .push(refusal(cause).fix(format!("free up disk space on {new}")));
@@ -269,7 +270,7 @@ pub(super) fn describe_space_shortage(path: &str, free: u64, needed: u64) -> Opt
     })
 }
 
-fn offer_both_copies(
+fn add_fixes_for_both_copies(
     problem: Problem,
     old: &str,
     new: &str,
@@ -309,13 +310,13 @@ fn relative_source<'a>(outer: &DataMount, inner: &'a DataMount) -> Option<&'a Pa
 }
 
 /// The mount that the same service has at the same path on another host.
-pub(super) fn counterpart<'a>(
+pub(super) fn matching_mount_on_host<'a>(
     hosts: &'a [Host],
     host: usize,
     of: &DataMount,
-) -> Option<Location<'a>> {
+) -> Option<MountLocation<'a>> {
     let mut data_mounts = hosts[host].data_mounts(&of.service).iter();
-    Some(Location {
+    Some(MountLocation {
         host,
         mount: data_mounts.find(|mount| mount.target == of.target)?,
     })
@@ -363,8 +364,9 @@ pub fn check_data_paths(planned: &Move, hosts: &[Host]) -> Vec<FailedCheck> {
             let new = new?.get(variable)?;
             let is_redirected =
                 Path::new(old).starts_with(&source.target) && Path::new(old) != Path::new(new);
-            is_redirected
-                .then(|| redirected_by_image(&source.service, variable, old, new, FixWording::Move))
+            is_redirected.then(|| {
+                image_data_path_error(&source.service, variable, old, new, FixWording::Move)
+            })
         })
     };
     planned.transfers.iter().filter_map(check).collect()

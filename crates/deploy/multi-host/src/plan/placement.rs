@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use compose::rules::DataState;
 use problem::Problem;
-use sys::text::{format_list, suggest::similar};
+use sys::text::{format_list, suggest::similar_names};
 
-use super::facts::{Host, UpOptions, services};
+use super::facts::{Host, UpOptions, all_services};
 use crate::{
     messages::HostFile,
     project::{Settings, settings::unknown_name_message},
@@ -63,13 +63,17 @@ pub fn check_renamed_project(
 }
 
 /// Reports unknown service names, and services that no host is assigned.
-pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> Vec<Problem> {
-    let all = services(hosts);
+pub fn check_service_names(
+    hosts: &[Host],
+    settings: &Settings,
+    options: &UpOptions,
+) -> Vec<Problem> {
+    let all = all_services(hosts);
     let known: Vec<_> = all.iter().map(|service| service.name.as_str()).collect();
     if known.is_empty() {
         return Vec::new();
     }
-    let mut errors = settings.unknown_services(&known);
+    let mut errors = settings.unknown_service_errors(&known);
     for name in options
         .services
         .iter()
@@ -85,11 +89,15 @@ pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> 
         let is_wanted = service.is_active || options.services.contains(&service.name);
         is_wanted && !service.is_job && !settings.is_placed(&service.name)
     }));
-    let wrong = BTreeSet::from_iter(settings.placed().filter(|listed| !known.contains(listed)));
+    let wrong = BTreeSet::from_iter(
+        settings
+            .placed_services()
+            .filter(|listed| !known.contains(listed)),
+    );
     // Report a misspelt name only once: its error already suggests the right name.
     let is_meant = |name: &str| {
         wrong.iter().any(|listed| {
-            similar(listed, &known)
+            similar_names(listed, &known)
                 .first()
                 .is_some_and(|meant| *meant == name)
         })
@@ -231,9 +239,9 @@ pub fn check_empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
         return Vec::new();
     }
     let empty_start = |name: &String| {
-        let target = hosts
-            .iter()
-            .find(|host| host.placement.contains(name) && host.data(name) == DataState::Declared)?;
+        let target = hosts.iter().find(|host| {
+            host.placement.contains(name) && host.data_state(name) == DataState::Declared
+        })?;
         let what = format!("{name} would start empty on {}", target.destination);
         let problem = Problem::failed("data", what)
             .because("none of the hosts in this run has its data")
@@ -247,9 +255,13 @@ pub fn check_empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
             problem.into_warning()
         })
     };
-    let names = services(hosts).into_iter().map(|service| &service.name);
+    let names = all_services(hosts).into_iter().map(|service| &service.name);
     names
-        .filter(|name| hosts.iter().all(|host| host.data(name) != DataState::Here))
+        .filter(|name| {
+            hosts
+                .iter()
+                .all(|host| host.data_state(name) != DataState::Here)
+        })
         .filter_map(empty_start)
         .collect()
 }

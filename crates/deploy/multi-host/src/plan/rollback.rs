@@ -23,7 +23,7 @@ impl<'a> FailedRun<'a> {
                 .completed
                 .iter()
                 .filter_map(|step| step.stage_for(host));
-            hosts[host].action(name).is_none()
+            hosts[host].action_for(name).is_none()
                 || stages
                     .any(|stage| stage.kind != StageKind::Start && stage.subjects.contains(name))
         };

@@ -1,5 +1,5 @@
-//! Schedules the stages of a deploy across hosts. [`DependencyGraph::next`] decides the order of
-//! the services.
+//! Schedules the stages of a deploy across hosts. [`DependencyGraph::next_work`] decides the order
+//! of the services.
 //!
 //! A running service is replaced on one host at a time. A service that runs nowhere starts on all
 //! its hosts at once. Its health is checked as late as possible, since it may depend on a service
@@ -22,7 +22,7 @@ use compose::{
 };
 
 use super::{
-    facts::{Host, UpOptions, contains_name, services},
+    facts::{Host, UpOptions, all_services, contains_name},
     inputs::InputCopy,
     moves::Move,
 };
@@ -67,24 +67,24 @@ struct Scheduler<'a> {
     steps: Vec<RunStep>,
 }
 
-pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<RunStep> {
+pub fn schedule_steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<RunStep> {
     let mut scheduler = Scheduler {
         hosts,
-        graph: graph(services(hosts)),
+        graph: dependency_graph(all_services(hosts)),
         moves,
         open_moves: moves.iter().collect(),
         active_moves: Vec::new(),
         unchecked: Vec::new(),
         steps: Vec::new(),
     };
-    let mut open = scheduler.tasks(options);
+    let mut open = scheduler.collect_assignments(options);
     while !open.is_empty() {
-        let mut ready = scheduler.take_ready(&mut open);
+        let mut ready = scheduler.take_ready_assignments(&mut open);
         if let Some(position) = scheduler.due_move(&ready) {
             scheduler.begin_move(position, &mut ready);
             open.splice(..0, ready);
         } else {
-            scheduler.add(ready);
+            scheduler.schedule_assignments(ready);
             scheduler.check_moves(&open);
         }
     }
@@ -97,8 +97,12 @@ pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<RunStep
     scheduler.add_step(StageKind::Check, &unchecked);
     let has_changes = !scheduler.steps.is_empty() || hosts.iter().any(|host| host.work.has_more);
     if has_changes && options.services.is_empty() {
-        let stages = (0..hosts.len())
-            .map(|host| (host, scheduler.stage(host, StageKind::Remove, Vec::new())));
+        let stages = (0..hosts.len()).map(|host| {
+            (
+                host,
+                scheduler.build_stage(host, StageKind::Remove, Vec::new()),
+            )
+        });
         scheduler.steps.push(RunStep::Release(stages.collect()));
     }
     scheduler.steps
@@ -108,11 +112,11 @@ pub fn steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Vec<RunStep
 /// their callees, on whichever hosts they run.
 pub fn teardown_order(hosts: &[Host]) -> Vec<Vec<String>> {
     let services = || hosts.iter().flat_map(|host| &host.teardown.dependencies);
-    let graph = graph(services());
+    let graph = dependency_graph(services());
     // Nothing depends on an orphan.
     let is_orphan = |name: &str| services().all(|service| service.name != name);
     let stops_before = |caller: &str, callee: &str| {
-        graph.follows(caller, callee) || (is_orphan(caller) && !is_orphan(callee))
+        graph.starts_after(caller, callee) || (is_orphan(caller) && !is_orphan(callee))
     };
     let mut open: BTreeSet<_> = hosts
         .iter()
@@ -129,7 +133,7 @@ pub fn teardown_order(hosts: &[Host]) -> Vec<Vec<String>> {
     groups
 }
 
-fn graph<'a>(services: impl IntoIterator<Item = &'a Service>) -> DependencyGraph<'a> {
+fn dependency_graph<'a>(services: impl IntoIterator<Item = &'a Service>) -> DependencyGraph<'a> {
     let services = BTreeMap::from_iter(services.into_iter().map(|one| (&*one.name, one)));
     DependencyGraph::new(
         &Vec::from_iter(services.keys().copied()),
@@ -140,12 +144,12 @@ fn graph<'a>(services: impl IntoIterator<Item = &'a Service>) -> DependencyGraph
 }
 
 impl<'a> Scheduler<'a> {
-    fn tasks(&self, options: &UpOptions) -> Vec<Assignment<'a>> {
-        let (all, mut tasks) = (services(self.hosts), Vec::new());
+    fn collect_assignments(&self, options: &UpOptions) -> Vec<Assignment<'a>> {
+        let (all, mut tasks) = (all_services(self.hosts), Vec::new());
         let named = || all.iter().filter(|service| options.includes(&service.name));
         for service in named().filter(|service| !service.is_job) {
             for (host, facts) in self.hosts.iter().enumerate() {
-                tasks.extend(facts.action(&service.name).map(|action| Assignment {
+                tasks.extend(facts.action_for(&service.name).map(|action| Assignment {
                     service,
                     host,
                     action,
@@ -160,7 +164,7 @@ impl<'a> Scheduler<'a> {
         for job in all.iter().filter(|job| job.is_job && is_wanted(&job.name)) {
             for host in self.hosts_of_job(job) {
                 let is_due = has_changes
-                    || self.hosts[host].action(&job.name).is_some()
+                    || self.hosts[host].action_for(&job.name).is_some()
                     || contains_name(&options.services, &job.name);
                 tasks.extend(is_due.then_some(Assignment {
                     service: job,
@@ -189,7 +193,7 @@ impl<'a> Scheduler<'a> {
         able.collect()
     }
 
-    fn take_ready(&self, open: &mut Vec<Assignment<'a>>) -> Vec<Assignment<'a>> {
+    fn take_ready_assignments(&self, open: &mut Vec<Assignment<'a>>) -> Vec<Assignment<'a>> {
         let pending = Vec::from_iter(open.iter().map(|task| PendingWork {
             service: &task.service.name,
             action: task.action,
@@ -200,7 +204,7 @@ impl<'a> Scheduler<'a> {
             _ => self.is_stopped_for_move(work.service),
         };
         let urgent = self.graph.priority_services(&pending, is_goal);
-        let next = self.graph.next(&pending, &urgent, |_| ());
+        let next = self.graph.next_work(&pending, &urgent, |_| ());
         let mut is_next = (0..).map(|position| next.contains(&position));
         Vec::from_iter(open.extract_if(.., |_| is_next.next() == Some(true)))
     }
@@ -237,13 +241,13 @@ impl<'a> Scheduler<'a> {
         let has_old_copy = planned
             .services
             .iter()
-            .any(|name| host.data(name) == DataState::Here);
+            .any(|name| host.data_state(name) == DataState::Here);
         let is_prepared = self
             .steps
             .iter()
             .any(|step| step.stage_for(planned.to).is_some());
         if host.description.revision >= ProtocolRevision::V0_8 && !has_old_copy && !is_prepared {
-            let stage = self.stage(planned.to, StageKind::Start, Vec::new());
+            let stage = self.build_stage(planned.to, StageKind::Start, Vec::new());
             self.steps.push(RunStep::Release(vec![(planned.to, stage)]));
         }
     }
@@ -280,7 +284,7 @@ impl<'a> Scheduler<'a> {
         self.unchecked.extend(starts);
     }
 
-    fn add(&mut self, mut tasks: Vec<Assignment<'a>>) {
+    fn schedule_assignments(&mut self, mut tasks: Vec<Assignment<'a>>) {
         self.add_first_starts(&mut tasks);
         self.unchecked
             .extend(tasks.extract_if(.., |task| task.action == Action::Check));
@@ -296,7 +300,7 @@ impl<'a> Scheduler<'a> {
                     action == Action::Replace
                         && batch.iter().any(|task| {
                             let (own, theirs) = (&task.service.name, &other.service.name);
-                            own == theirs || self.graph.uses(own, theirs)
+                            own == theirs || self.graph.uses_transitively(own, theirs)
                         })
                 };
                 let needed: Vec<_> = self.unchecked.extract_if(.., is_needed).collect();
@@ -311,7 +315,7 @@ impl<'a> Scheduler<'a> {
         let is_moved = self.moves.iter().any(|moved| moved.services.contains(name));
         let runs = |host: &Host| {
             host.description.services.contains(name)
-                && matches!(host.action(name), None | Some(Action::Replace))
+                && matches!(host.action_for(name), None | Some(Action::Replace))
         };
         !is_moved && self.hosts.iter().any(runs)
     }
@@ -322,7 +326,7 @@ impl<'a> Scheduler<'a> {
             let own = tasks.iter().filter(|task| task.host == host);
             let subjects: Vec<_> = own.map(|task| task.service.name.clone()).collect();
             if !subjects.is_empty() {
-                stages.push((host, self.stage(host, kind, subjects)));
+                stages.push((host, self.build_stage(host, kind, subjects)));
             }
         }
         self.steps
@@ -331,7 +335,7 @@ impl<'a> Scheduler<'a> {
 
     /// Builds a host's stage. A service stays in its old host's placement until the last stage, but
     /// a stateful one is placed only on the host that has its data.
-    fn stage(&self, index: usize, kind: StageKind, subjects: Vec<String>) -> Stage {
+    fn build_stage(&self, index: usize, kind: StageKind, subjects: Vec<String>) -> Stage {
         let host = &self.hosts[index];
         let moving: Vec<_> = self
             .moves
@@ -343,7 +347,10 @@ impl<'a> Scheduler<'a> {
             services.extend(
                 host.leaving_services()
                     .filter(|name| {
-                        !matches!(host.data(name), DataState::Here | DataState::HandedOver)
+                        !matches!(
+                            host.data_state(name),
+                            DataState::Here | DataState::HandedOver
+                        )
                     })
                     .cloned(),
             );

@@ -147,7 +147,7 @@ proptest! {
             open.extend((0..SERVICES).filter(|number| specs[*number].is_job).map(|job| (None, job.to_string())));
         }
         let (mut unchecked, mut choices) = (Vec::new(), hosts.iter().map(|host| host.description.services.clone()).collect::<Vec<_>>());
-        for step in schedule::steps(&hosts, &[], &UpOptions::default()) {
+        for step in schedule::schedule_steps(&hosts, &[], &UpOptions::default()) {
             let RunStep::Release(stages) = step else { panic!("nothing moves") };
             let was_open = open.clone();
             for (index, stage) in &stages {
@@ -327,7 +327,7 @@ fn home_moves_also_to_a_copy_that_needs_no_start() {
     let (hosts, options) = (with_database(&[1]), UpOptions::default());
     let moves = data_plan(&hosts, false).moves;
     assert!(matches!(
-        schedule::steps(&hosts, &moves, &options)[..],
+        schedule::schedule_steps(&hosts, &moves, &options)[..],
         [RunStep::Move(_), RunStep::Release(_)]
     ));
 }

@@ -5,11 +5,15 @@ use problem::Problem;
 use sys::text::format_list_up_to;
 
 use super::facts::Host;
-use crate::project::References;
+use crate::project::ComposeReferences;
 
-const PART: &str = "variables";
+const PROBLEM_COMPONENT: &str = "variables";
 
-pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References) -> Vec<Problem> {
+pub(crate) fn check(
+    hosts: &[Host],
+    shell: &Environment,
+    references: &ComposeReferences,
+) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (name, value) in &shell.0 {
         let has_stored = |host: &&Host| host.report.stored_variables.contains_key(name);
@@ -22,7 +26,7 @@ pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References
                      deploy"
                 );
                 Some(
-                    Problem::warning(PART, what)
+                    Problem::warning(PROBLEM_COMPONENT, what)
                         .fix("set it, or remove it from `environment` in sidecar.yaml"),
                 )
             }
@@ -34,7 +38,7 @@ pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References
             {
                 let what = format!("{name} is empty in this shell, and is deployed empty");
                 Some(
-                    Problem::warning(PART, what)
+                    Problem::warning(PROBLEM_COMPONENT, what)
                         .fix("if that is a mistake, set it and run the command again"),
                 )
             }
@@ -49,7 +53,7 @@ pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References
 
 /// The forwarded variables whose values are new to a host.
 pub(crate) fn changed_variables(host: &Host, shell: &Environment) -> Vec<String> {
-    let mut digests = shell.digests();
+    let mut digests = shell.value_hashes();
     digests.retain(|name, digest| host.report.stored_variables.get(name) != Some(digest));
     digests.into_keys().collect()
 }
@@ -58,10 +62,10 @@ pub(crate) fn changed_variables(host: &Host, shell: &Environment) -> Vec<String>
 pub(crate) fn reused_variables(
     host: &Host,
     shell: &Environment,
-    references: &References,
+    references: &ComposeReferences,
 ) -> Vec<String> {
     let stored = shell
-        .unset()
+        .unset_names()
         .filter(|name| host.report.stored_variables.contains_key(*name));
     let describe = |name: &String| match references.defined_variables.contains(name) {
         true => format!("{name} (overrides .env)"),
@@ -88,12 +92,15 @@ fn stored_value_mismatch(name: &str, holder: &Host, hosts: &[Host]) -> Option<Pr
         "{name} is not set in this shell, and {} {relation} {}",
         other.destination, holder.destination
     );
-    Some(Problem::failed(PART, what).fix(format!("export {name}, and run the command again")))
+    Some(
+        Problem::failed(PROBLEM_COMPONENT, what)
+            .fix(format!("export {name}, and run the command again")),
+    )
 }
 
 /// Warns if an unset variable selects a file. Stored values never leave the hosts, so this machine
 /// cannot tell which file that is.
-fn unknown_path_warning(name: &str, references: &References) -> Option<Problem> {
+fn unknown_path_warning(name: &str, references: &ComposeReferences) -> Option<Problem> {
     let what = format!(
         "{name} selects an env file or secret, but is not set in this shell, so changes to that \
          file may not be uploaded"
@@ -101,12 +108,16 @@ fn unknown_path_warning(name: &str, references: &References) -> Option<Problem> 
     references
         .path_variables
         .contains(name)
-        .then(|| Problem::warning(PART, what).fix(format!("set {name} for each run")))
+        .then(|| Problem::warning(PROBLEM_COMPONENT, what).fix(format!("set {name} for each run")))
 }
 
 /// Relays Compose's warnings about unset variables. In an env file, the "variable" may be the part
 /// of a password after a `$`, which must not be printed.
-fn unset_warnings(host: &Host, shell: &Environment, references: &References) -> Vec<Problem> {
+fn unset_warnings(
+    host: &Host,
+    shell: &Environment,
+    references: &ComposeReferences,
+) -> Vec<Problem> {
     let is_variable = |name: &&String| {
         references.used_variables.contains(*name)
             || references.profile_variables.contains_key(*name)
@@ -138,7 +149,7 @@ fn unset_warnings(host: &Host, shell: &Environment, references: &References) -> 
             ),
         };
         let warning = Problem::warning(
-            PART,
+            PROBLEM_COMPONENT,
             format!("{subject} not set, so Compose uses an empty string"),
         );
         warnings.push(warning.fix(
@@ -146,7 +157,10 @@ fn unset_warnings(host: &Host, shell: &Environment, references: &References) -> 
         ));
     }
     if !fragments.is_empty() {
-        let warning = Problem::warning(PART, "an env file refers to a variable that is not set");
+        let warning = Problem::warning(
+            PROBLEM_COMPONENT,
+            "an env file refers to a variable that is not set",
+        );
         warnings.push(warning.fix("if a value contains a literal $, put it in single quotes"));
     }
     warnings

@@ -13,15 +13,15 @@ use deploy_state::DIRTY_SUFFIX;
 use problem::{Problem, shell_quote};
 use sys::text::format_list;
 
-use super::facts::{Host, UpOptions, services};
+use super::facts::{Host, UpOptions, all_services};
 use crate::messages::Service;
 
 /// Placeholder in a suggested command for a value that no host has recorded.
-const UNKNOWN: &str = "…";
+const UNKNOWN_VALUE_PLACEHOLDER: &str = "…";
 
 /// How a run relates to earlier deploys.
 #[derive(Debug, Default)]
-pub struct Versions {
+pub struct VersionComparison {
     /// The warning that the run reuses images of another commit.
     pub mismatch: Option<Problem>,
     /// How to return to the last working deploy if the run fails.
@@ -41,7 +41,7 @@ pub struct Rollback {
     pub stateful: Vec<String>,
 }
 
-/// The inputs from which [`Versions`] is computed.
+/// The inputs from which [`VersionComparison`] is computed.
 pub(crate) struct VersionInputs<'a> {
     pub(crate) hosts: &'a [Host],
     pub(crate) options: &'a UpOptions,
@@ -53,8 +53,8 @@ pub(crate) struct VersionInputs<'a> {
 }
 
 impl<'a> VersionInputs<'a> {
-    pub(crate) fn versions(&self) -> Versions {
-        let last = self.deploys().max_by_key(|deploy| deploy.number);
+    pub(crate) fn compare_with_past_deploys(&self) -> VersionComparison {
+        let last = self.past_deploys().max_by_key(|deploy| deploy.number);
         let mismatch = self.stale_image_warning();
         // Services excluded from the run keep their recorded values.
         let mut this_deploy = match last {
@@ -65,21 +65,21 @@ impl<'a> VersionInputs<'a> {
         this_deploy.commit.clone_from(&self.options.commit);
         this_deploy.is_mismatched = mismatch.is_some();
         this_deploy.image_variables.extend(
-            self.values()
+            self.image_variable_values()
                 .map(|(name, value)| (name.clone(), value.clone())),
         );
         this_deploy.stateful_images.extend(
-            self.stateful()
+            self.stateful_services()
                 .filter_map(|service| Some((service.name.clone(), service.image.clone()?))),
         );
-        Versions {
+        VersionComparison {
             mismatch,
-            last_working: self.rollback(last, &this_deploy),
+            last_working: self.rollback_advice(last, &this_deploy),
             this_deploy,
         }
     }
 
-    fn deploys(&self) -> impl Iterator<Item = &'a PastDeploy> {
+    fn past_deploys(&self) -> impl Iterator<Item = &'a PastDeploy> {
         self.hosts
             .iter()
             .flat_map(|host| &host.image_history.deploys)
@@ -87,30 +87,30 @@ impl<'a> VersionInputs<'a> {
 
     /// The services that the run deploys.
     fn services(&self) -> impl Iterator<Item = &'a Service> {
-        services(self.hosts).into_iter().filter(|service| {
+        all_services(self.hosts).into_iter().filter(|service| {
             self.options.includes(&service.name)
                 && self.hosts.iter().any(|host| host.will_run(&service.name))
         })
     }
 
-    fn stateful(&self) -> impl Iterator<Item = &'a Service> {
+    fn stateful_services(&self) -> impl Iterator<Item = &'a Service> {
         self.services().filter(|service| {
             self.hosts
                 .iter()
-                .any(|host| host.data(&service.name) != DataState::None)
+                .any(|host| host.data_state(&service.name) != DataState::None)
         })
     }
 
-    fn uses(&self, service: &Service, variable: &str) -> bool {
+    fn uses_image_variable(&self, service: &Service, variable: &str) -> bool {
         self.image_variables[variable].contains(&service.name)
     }
 
     /// The image variables of the deployed services, with the values that they get in this run.
-    fn values(&self) -> impl Iterator<Item = (&'a String, &'a String)> {
-        let used = self
-            .image_variables
-            .keys()
-            .filter(|name| self.services().any(|service| self.uses(service, name)));
+    fn image_variable_values(&self) -> impl Iterator<Item = (&'a String, &'a String)> {
+        let used = self.image_variables.keys().filter(|name| {
+            self.services()
+                .any(|service| self.uses_image_variable(service, name))
+        });
         used.filter_map(|name| {
             let stored = || {
                 self.hosts
@@ -124,7 +124,7 @@ impl<'a> VersionInputs<'a> {
     fn stale_image_warning(&self) -> Option<Problem> {
         let mut wanted = BTreeMap::new();
         let mut stale = Vec::new();
-        for (name, value) in self.values() {
+        for (name, value) in self.image_variable_values() {
             if self.shell.get(name).is_some() {
                 wanted.insert(name, value.as_str());
             } else if let Some(own) = self.value_of_this_commit(name).filter(|own| own != value) {
@@ -140,7 +140,10 @@ impl<'a> VersionInputs<'a> {
                     .any(|builder| builder.is_built && builder.image == service.image)
         };
         let is_affected = |service: &&Service| {
-            !is_built(service) && stale.iter().any(|(name, _)| self.uses(service, name))
+            !is_built(service)
+                && stale
+                    .iter()
+                    .any(|(name, _)| self.uses_image_variable(service, name))
         };
         let affected = format_list(
             self.services()
@@ -151,12 +154,15 @@ impl<'a> VersionInputs<'a> {
             return None;
         }
         let stateful = Vec::from_iter(
-            self.stateful()
+            self.stateful_services()
                 .filter(is_affected)
                 .map(|service| service.name.clone()),
         );
         let stale = format_list(stale.iter().map(|(name, value)| format!("{name}={value}")));
-        let fill_in = if wanted.values().any(|value| *value == UNKNOWN) {
+        let fill_in = if wanted
+            .values()
+            .any(|value| *value == UNKNOWN_VALUE_PLACEHOLDER)
+        {
             "fill in the value for this commit, and "
         } else {
             ""
@@ -170,14 +176,14 @@ impl<'a> VersionInputs<'a> {
             "to roll it back{}, {fill_in}run",
             downgrade_note(&stateful)
         ));
-        Some(problem.run(self.command(wanted)))
+        Some(problem.run(self.rollback_command(wanted)))
     }
 
-    /// The value with which this commit was last deployed, or [`UNKNOWN`] if only a later commit
-    /// has one.
+    /// The value with which this commit was last deployed, or [`UNKNOWN_VALUE_PLACEHOLDER`] if only
+    /// a later commit has one.
     fn value_of_this_commit(&self, variable: &str) -> Option<&'a str> {
         let commit = strip_dirty_suffix(self.options.commit.as_ref()?);
-        let own = self.deploys().filter(|deploy| {
+        let own = self.past_deploys().filter(|deploy| {
             !deploy.is_mismatched
                 && deploy.commit.as_deref().map(strip_dirty_suffix) == Some(commit)
         });
@@ -195,12 +201,12 @@ impl<'a> VersionInputs<'a> {
             && sources
                 .iter()
                 .all(|source| (self.is_behind)(strip_dirty_suffix(source))))
-        .then_some(UNKNOWN)
+        .then_some(UNKNOWN_VALUE_PLACEHOLDER)
     }
 
     /// Describes how to return to the last deploy. Returns `None` if there was none, or if it
     /// equals this one.
-    fn rollback(&self, last: Option<&PastDeploy>, this: &PastDeploy) -> Option<Rollback> {
+    fn rollback_advice(&self, last: Option<&PastDeploy>, this: &PastDeploy) -> Option<Rollback> {
         let is_first_deploy = self
             .hosts
             .iter()
@@ -219,14 +225,17 @@ impl<'a> VersionInputs<'a> {
         let earlier = |name| {
             last.image_variables
                 .get(name)
-                .map_or(UNKNOWN, String::as_str)
+                .map_or(UNKNOWN_VALUE_PLACEHOLDER, String::as_str)
         };
-        let values = BTreeMap::from_iter(self.values().map(|(name, _)| (name, earlier(name))));
+        let values = BTreeMap::from_iter(
+            self.image_variable_values()
+                .map(|(name, _)| (name, earlier(name))),
+        );
         let is_changed = |service: &&Service| match last.stateful_images.get(&service.name) {
             Some(image) => service.image.as_ref() != Some(image),
-            None => values
-                .iter()
-                .any(|(name, value)| *value == UNKNOWN && self.uses(service, name)),
+            None => values.iter().any(|(name, value)| {
+                *value == UNKNOWN_VALUE_PLACEHOLDER && self.uses_image_variable(service, name)
+            }),
         };
         Some(Rollback {
             commit: last
@@ -234,17 +243,17 @@ impl<'a> VersionInputs<'a> {
                 .clone()
                 .filter(|commit| !commit.ends_with(DIRTY_SUFFIX)),
             stateful: self
-                .stateful()
+                .stateful_services()
                 .filter(is_changed)
                 .map(|service| service.name.clone())
                 .collect(),
-            command: (!values.is_empty()).then(|| self.command(values)),
+            command: (!values.is_empty()).then(|| self.rollback_command(values)),
         })
     }
 
-    fn command(&self, values: BTreeMap<&String, &str>) -> String {
+    fn rollback_command(&self, values: BTreeMap<&String, &str>) -> String {
         let assignments = values.into_iter().map(|(name, value)| match value {
-            UNKNOWN => format!("{name}={UNKNOWN} "),
+            UNKNOWN_VALUE_PLACEHOLDER => format!("{name}={UNKNOWN_VALUE_PLACEHOLDER} "),
             _ => format!("{name}={} ", shell_quote(value)),
         });
         String::from_iter(assignments) + &self.options.command

@@ -17,8 +17,8 @@ impl BuildSpec {
         let text = text.replace("\r\n", "\n").replace("\\\n", " ");
         let copied = text
             .lines()
-            .flat_map(sources)
-            .filter_map(|source| fixed_part(&context, source));
+            .flat_map(copy_sources)
+            .filter_map(|source| path_before_wildcard(&context, source));
         Self {
             copied: copied.collect(),
             service: service.to_owned(),
@@ -30,7 +30,7 @@ impl BuildSpec {
 
 /// Returns the part of a pattern before its first wildcard. `package*.json` gives `None`, since it
 /// does not mean the whole context.
-pub(super) fn fixed_part(context: &str, pattern: &str) -> Option<String> {
+pub(super) fn path_before_wildcard(context: &str, pattern: &str) -> Option<String> {
     let fixed = pattern
         .split('/')
         .take_while(|part| !part.contains(['*', '?', '$']));
@@ -40,7 +40,7 @@ pub(super) fn fixed_part(context: &str, pattern: &str) -> Option<String> {
 }
 
 /// The arguments of an instruction that name files of the context.
-fn sources(line: &str) -> Vec<&str> {
+fn copy_sources(line: &str) -> Vec<&str> {
     let mut args = line
         .split([' ', '\t', '[', ']', '"', ','])
         .filter(|arg| !arg.is_empty());

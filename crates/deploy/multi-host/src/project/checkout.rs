@@ -8,29 +8,29 @@ use std::{
 
 use compose::files::{
     Environment, Link, Manifest, ManifestEntry, STATE_DIRECTORY,
-    content::{EXECUTABLE, FileContent, SYMLINK_MODE},
+    content::{FileContent, OWNER_EXECUTE_BIT, SYMLINK_MODE},
     git,
     names::OVERRIDE_HEADER,
     relative_path,
-    tree::{files, is_placeholder, is_within},
+    tree::{is_placeholder, is_within, walk_files},
     with_path,
 };
 use problem::Problem;
 use sys::{files::user_file, text::format_list};
 
 use super::{
-    references::{NameSource, References},
+    references::{ComposeReferences, NameSource},
     settings::{Settings, forwarding_alternative},
-    yaml::FILE_BYTES_MAX,
+    yaml::YAML_FILE_BYTES_MAX,
 };
 
-const FILES_MAX: usize = 100_000;
+const UPLOAD_FILES_MAX: usize = 100_000;
 
 #[derive(Debug)]
 pub struct Checkout {
     pub root: PathBuf,
     pub settings: Settings,
-    pub references: References,
+    pub references: ComposeReferences,
     /// The files that Git tracks; empty outside a repository.
     pub(super) tracked: BTreeSet<String>,
     /// The files that Git ignores, in a repository that tracks none yet.
@@ -39,20 +39,22 @@ pub struct Checkout {
 
 impl Checkout {
     pub fn open(file: &Path) -> io::Result<Self> {
-        let text = user_file::read(file, FILE_BYTES_MAX).map_err(with_path(file))?;
+        let text = user_file::read(file, YAML_FILE_BYTES_MAX).map_err(with_path(file))?;
         let settings = Settings::parse(
             &file.file_name().unwrap_or_default().to_string_lossy(),
             &text,
         );
         let root = file.with_file_name(".").canonicalize()?;
         let mut tracked = BTreeSet::new();
-        tracked.extend(git::tracked(&root)?);
+        tracked.extend(git::tracked_files(&root)?);
         let mut ignored = Vec::new();
         // If the enclosing repository ignores the whole project, as one in a home directory may,
         // treat the project as not being in Git.
-        if tracked.is_empty() && git::is_in_repository(&root) && !git::untracked(&root)?.is_empty()
+        if tracked.is_empty()
+            && git::is_in_repository(&root)
+            && !git::untracked_files(&root)?.is_empty()
         {
-            ignored = git::ignored(&root)?;
+            ignored = git::ignored_files(&root)?;
         }
         let is_sent = |path: &str| {
             ((tracked.is_empty() && !is_within(path, &ignored))
@@ -60,9 +62,9 @@ impl Checkout {
                 || is_within(path, &settings.include))
                 && !settings.exclude.iter().any(|excluded| excluded == path)
         };
-        let references = match References::find(&root, &settings, &is_sent) {
+        let references = match ComposeReferences::find(&root, &settings, &is_sent) {
             // Prefer the errors in sidecar.yaml, which explain the failure better.
-            Err(_) if !settings.errors.is_empty() => References::default(),
+            Err(_) if !settings.errors.is_empty() => ComposeReferences::default(),
             found => found?,
         };
         Ok(Self {
@@ -75,12 +77,12 @@ impl Checkout {
     }
 
     /// Identifies this checkout to the hosts, as `HOSTNAME:PATH`.
-    pub fn sender(&self) -> String {
+    pub fn sender_id(&self) -> String {
         format!("{}:{}", sys::hostname(), self.root.display())
     }
 
-    pub fn manifest(&self) -> io::Result<Manifest> {
-        let References {
+    pub fn build_manifest(&self) -> io::Result<Manifest> {
+        let ComposeReferences {
             name,
             compose_files,
             env_files,
@@ -118,7 +120,7 @@ impl Checkout {
             let content = if manifest.excludes(&path) {
                 None
             } else {
-                FileContent::from_path(&self.source(&path)).map_err(with_exclude_hint)?
+                FileContent::from_path(&self.upload_source(&path)).map_err(with_exclude_hint)?
             };
             let Some(mut content) = content else {
                 manifest.absent.extend(is_secret.then_some(path));
@@ -139,7 +141,7 @@ impl Checkout {
             // Normalise the mode as Git does, so that users' different umasks do not look like a
             // change.
             if is_tracked && content.mode != SYMLINK_MODE {
-                content.mode = if content.mode & EXECUTABLE == 0 {
+                content.mode = if content.mode & OWNER_EXECUTE_BIT == 0 {
                     0o644
                 } else {
                     0o755
@@ -147,7 +149,7 @@ impl Checkout {
             }
             let is_setting = compose_files.contains(&path) || env_files.contains(&path);
             let is_included = manifest.includes(&path);
-            let sender = is_secret.then(|| self.sender());
+            let sender = is_secret.then(|| self.sender_id());
             manifest.entries.push(ManifestEntry {
                 path,
                 content,
@@ -156,7 +158,7 @@ impl Checkout {
                 sender,
             });
         }
-        if manifest.entries.len() > FILES_MAX {
+        if manifest.entries.len() > UPLOAD_FILES_MAX {
             return Err(too_many_files_error());
         }
         // Do not delete ignored files from the hosts: version 0.6.0 uploaded them, and a service
@@ -172,7 +174,7 @@ impl Checkout {
 
     /// Returns the file to upload for a path. Symlinks to secrets and certificates are resolved,
     /// since their targets often exist on no host.
-    pub fn source(&self, path: &str) -> PathBuf {
+    pub fn upload_source(&self, path: &str) -> PathBuf {
         let file = self.root.join(path);
         if self.is_secret(path)
             || (self.settings.include.iter().any(|own| own == path) && file.is_file())
@@ -184,14 +186,14 @@ impl Checkout {
     }
 
     /// Reports files and variables that the user may expect on the hosts, but that are not sent.
-    pub fn omissions(&self, manifest: &Manifest) -> io::Result<Vec<Problem>> {
+    pub fn report_omissions(&self, manifest: &Manifest) -> io::Result<Vec<Problem>> {
         let mut problems = Vec::new();
         let (mut left_out, mut untracked) = if self.tracked.is_empty() {
             Default::default()
         } else {
             (
                 git::missing_from_clone(&self.root)?,
-                git::untracked(&self.root)?,
+                git::untracked_files(&self.root)?,
             )
         };
         left_out.retain(|path| !manifest.excludes(path));
@@ -263,7 +265,7 @@ impl Checkout {
             .filter(|build| build.service == service);
         builds
             .flat_map(|build| &build.copied)
-            .any(|copied| overlap(path, copied))
+            .any(|copied| paths_overlap(path, copied))
     }
 
     /// The paths in submodules and embedded repositories whose content is not in a manifest.
@@ -313,7 +315,7 @@ impl Checkout {
     /// Whether a Git-ignored path must be uploaded because the project refers to it. This applies
     /// in a repository that tracks no files yet.
     fn is_required(&self, ignored: &str) -> bool {
-        let References { binds, builds, .. } = &self.references;
+        let ComposeReferences { binds, builds, .. } = &self.references;
         let mounted = binds
             .iter()
             .filter(|bind| bind.is_read_only || self.root.join(&bind.source).is_file());
@@ -347,7 +349,7 @@ impl Checkout {
                 .references
                 .builds
                 .iter()
-                .any(|build| overlap(path, &build.context));
+                .any(|build| paths_overlap(path, &build.context));
             let alternative = if may_be_built_in {
                 ""
             } else {
@@ -384,13 +386,13 @@ impl Checkout {
                 && !file.ends_with(".git")
         };
         let mut paths = BTreeSet::new();
-        for file in files(&real, is_wanted).take(FILES_MAX + 1) {
+        for file in walk_files(&real, is_wanted).take(UPLOAD_FILES_MAX + 1) {
             let (file, _) = file.map_err(with_exclude_hint)?;
             let invalid =
                 || with_exclude_hint(with_path(&file)(io::Error::other("its name is not UTF-8")));
             paths.insert(name(&file).ok_or_else(invalid)?);
         }
-        if paths.len() > FILES_MAX {
+        if paths.len() > UPLOAD_FILES_MAX {
             return Err(too_many_files_error());
         }
         Ok(paths)
@@ -398,13 +400,13 @@ impl Checkout {
 }
 
 /// Whether one of two paths contains the other.
-fn overlap(one: &str, other: &str) -> bool {
+fn paths_overlap(one: &str, other: &str) -> bool {
     Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
 }
 
 fn too_many_files_error() -> io::Error {
     with_exclude_hint(io::Error::other(format!(
-        "the project has more than {FILES_MAX} files"
+        "the project has more than {UPLOAD_FILES_MAX} files"
     )))
 }
 

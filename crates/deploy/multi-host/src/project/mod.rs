@@ -19,6 +19,6 @@ mod yaml;
 
 pub use self::{
     checkout::Checkout,
-    references::{NameSource, References},
+    references::{ComposeReferences, NameSource},
     settings::Settings,
 };

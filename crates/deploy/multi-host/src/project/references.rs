@@ -10,7 +10,9 @@ use std::{
 };
 
 use compose::{
-    files::names::{MAIN_NAMES, OVERRIDE_HEADER, OVERRIDE_NAMES, env_file_value},
+    files::names::{
+        DEFAULT_COMPOSE_FILE_NAMES, DEFAULT_OVERRIDE_FILE_NAMES, OVERRIDE_HEADER, env_file_value,
+    },
     rules::teardown::{VolumeDeclarations, VolumeName},
 };
 use discovery::parse_bool;
@@ -18,14 +20,15 @@ use sys::files::user_file;
 
 use super::{
     builds::BuildSpec,
-    settings::{Settings, project_name},
-    variables::{self, VariableScope, is_name},
+    settings::{Settings, normalize_project_name},
+    variables::{self, VariableScope, is_variable_name},
     yaml::{
-        self, FILE_BYTES_MAX, Value, items, mapping_entries, resolve_in_project, resolve_relative,
+        self, Value, YAML_FILE_BYTES_MAX, list_items, mapping_entries, resolve_in_project,
+        resolve_relative,
     },
 };
 
-pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+pub const PROJECT_NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 /// Variables that every login shell sets, which nobody expects to be forwarded to another machine.
 const LOGIN_VARIABLES: [&str; 8] = [
     "HOME", "HOSTNAME", "LANG", "PATH", "PWD", "SHELL", "TERM", "USER",
@@ -33,7 +36,7 @@ const LOGIN_VARIABLES: [&str; 8] = [
 
 /// What the Compose files refer to. Paths are relative to the project directory.
 #[derive(Debug, Default)]
-pub struct References {
+pub struct ComposeReferences {
     pub name: String,
     pub name_source: NameSource,
     /// The directory of the first Compose file.
@@ -94,10 +97,10 @@ struct ComposeFileReader<'a> {
     extensions: Vec<(String, String)>,
     /// The top-level `volumes` of each file.
     volumes: Vec<Value>,
-    found: References,
+    found: ComposeReferences,
 }
 
-impl References {
+impl ComposeReferences {
     /// Reads the project's Compose files. `is_sent` says whether an override file with a default
     /// name is uploaded to the hosts.
     pub fn find(
@@ -114,21 +117,23 @@ impl References {
             found: Self::default(),
         };
         reader.read_variables(settings);
-        let files = reader.files(settings, is_sent);
+        let files = reader.compose_files(settings, is_sent);
         let Some(first) = files.first().filter(|first| root.join(first).is_file()) else {
-            let first = files.first().map_or(MAIN_NAMES[0], String::as_str);
+            let first = files
+                .first()
+                .map_or(DEFAULT_COMPOSE_FILE_NAMES[0], String::as_str);
             return Err(io::Error::other(format!(
                 "{} has no {first}; list the Compose files under `files` in sidecar.yaml",
                 root.display()
             )));
         };
         let base = directory_of(first);
-        let in_files = files
-            .iter()
-            .fold(None, |name, file| reader.read(file, &base).or(name));
+        let in_files = files.iter().fold(None, |name, file| {
+            reader.read_compose_file(file, &base).or(name)
+        });
         let sources = [
             (NameSource::Settings, settings.name.clone()),
-            (NameSource::EnvFile, reader.variable(NAME_VARIABLE)),
+            (NameSource::EnvFile, reader.variable(PROJECT_NAME_VARIABLE)),
             (NameSource::ComposeFile, in_files),
         ];
         let (name_source, stated) = sources
@@ -144,35 +149,36 @@ impl References {
                 .to_string_lossy()
                 .into_owned(),
         };
-        let name = project_name(&name);
+        let name = normalize_project_name(&name);
         if name.is_empty() {
             return Err(io::Error::other(
                 "cannot determine the project name; set `name` in sidecar.yaml",
             ));
         }
-        for name in ["COMPOSE_FILE", "COMPOSE_PROFILES", NAME_VARIABLE] {
-            reader.note_variable(name, None);
+        for name in ["COMPOSE_FILE", "COMPOSE_PROFILES", PROJECT_NAME_VARIABLE] {
+            reader.record_variable_use(name, None);
         }
         for path in reader.found.env_files.clone() {
-            let text = reader.text(&path);
+            let text = reader.read_text(&path);
             for line in text
                 .lines()
                 .map(str::trim)
                 .filter(|line| !line.starts_with('#'))
             {
                 // A bare name takes its value from the shell.
-                let names = variables::names(line).chain(is_name(line).then_some(line));
+                let names =
+                    variables::variable_names(line).chain(is_variable_name(line).then_some(line));
                 names.for_each(|name| reader.compare_with_shell(name));
-                let braced =
-                    variables::names(line).filter(|name| line.contains(&format!("${{{name}}}")));
+                let braced = variables::variable_names(line)
+                    .filter(|name| line.contains(&format!("${{{name}}}")));
                 reader
                     .found
                     .used_variables
                     .extend(braced.map(str::to_owned));
             }
         }
-        if env::var(NAME_VARIABLE).is_ok_and(|own| own == name) {
-            reader.found.shell_variables.remove(NAME_VARIABLE);
+        if env::var(PROJECT_NAME_VARIABLE).is_ok_and(|own| own == name) {
+            reader.found.shell_variables.remove(PROJECT_NAME_VARIABLE);
         }
         let defined = settings
             .environment
@@ -209,7 +215,7 @@ impl ComposeFileReader<'_> {
         }
         for path in paths.into_iter().filter(|path| !path.starts_with('/')) {
             if !settings.exclude.contains(&path) {
-                self.scope.env_files += &format!("{}\n", self.text(&path));
+                self.scope.env_files += &format!("{}\n", self.read_text(&path));
             }
             self.found.env_files.insert(path);
         }
@@ -219,7 +225,7 @@ impl ComposeFileReader<'_> {
         env_file_value(&self.scope.env_files, name).filter(|value| !value.is_empty())
     }
 
-    fn files(&self, settings: &Settings, is_sent: &dyn Fn(&str) -> bool) -> Vec<String> {
+    fn compose_files(&self, settings: &Settings, is_sent: &dyn Fn(&str) -> bool) -> Vec<String> {
         if !settings.files.is_empty() {
             return settings.files.clone();
         }
@@ -232,8 +238,8 @@ impl ComposeFileReader<'_> {
                 .collect();
         }
         let exists = |name: &&str| self.root.join(name).is_file();
-        let main = MAIN_NAMES.into_iter().find(exists);
-        let second = OVERRIDE_NAMES
+        let main = DEFAULT_COMPOSE_FILE_NAMES.into_iter().find(exists);
+        let second = DEFAULT_OVERRIDE_FILE_NAMES
             .into_iter()
             .filter(exists)
             .find(|name| is_sent(name));
@@ -244,15 +250,15 @@ impl ComposeFileReader<'_> {
     }
 
     /// Reads a project file. Returns an empty string for a file that only the hosts have.
-    fn text(&self, path: &str) -> String {
-        user_file::read(&self.root.join(path), FILE_BYTES_MAX)
+    fn read_text(&self, path: &str) -> String {
+        user_file::read(&self.root.join(path), YAML_FILE_BYTES_MAX)
             .map(|text| text.to_string())
             .unwrap_or_default()
     }
 
     /// Reads a Compose file whose paths are relative to `base`, and returns its `name`.
-    fn read(&mut self, path: &str, base: &str) -> Option<String> {
-        let text = self.text(path);
+    fn read_compose_file(&mut self, path: &str, base: &str) -> Option<String> {
+        let text = self.read_text(path);
         if text.starts_with(OVERRIDE_HEADER) || !self.found.compose_files.insert(path.to_owned()) {
             return None;
         }
@@ -265,7 +271,7 @@ impl ComposeFileReader<'_> {
             self.read_image(&name, service);
             self.found
                 .builds
-                .extend(self.build(&name, &service["build"], base));
+                .extend(self.read_build_spec(&name, &service["build"], base));
             if service["profiles"].is_null() && !self.found.services.contains(&name) {
                 self.found.services.push(name);
             }
@@ -276,15 +282,15 @@ impl ComposeFileReader<'_> {
             let files = self.input_files(&secret["file"], base);
             self.found.secrets.extend(files);
         }
-        for included in self.paths(&document["include"], base) {
+        for included in self.project_paths(&document["include"], base) {
             let base = directory_of(&included);
             self.found
                 .env_files
                 .extend(resolve_in_project(&base, ".env"));
-            self.read(&included, &base);
+            self.read_compose_file(&included, &base);
         }
         self.volumes.push(document["volumes"].clone());
-        self.search_document(&document, base);
+        self.collect_document_references(&document, base);
         document["name"].as_str().map(str::to_owned)
     }
 
@@ -292,7 +298,7 @@ impl ComposeFileReader<'_> {
     fn merge_volumes(&mut self, project: &str) {
         self.scope
             .forwarded
-            .insert(NAME_VARIABLE.to_owned(), project.to_owned());
+            .insert(PROJECT_NAME_VARIABLE.to_owned(), project.to_owned());
         for (key, volume) in self.volumes.iter().flat_map(mapping_entries) {
             let declared = self.found.volumes.volumes.entry(key).or_default();
             let external = &volume["external"];
@@ -345,7 +351,7 @@ impl ComposeFileReader<'_> {
     }
 
     fn read_mounts(&mut self, service: &Value, base: &str) {
-        for mount in items(&service["volumes"]) {
+        for mount in list_items(&service["volumes"]) {
             let text = |value: &Value| self.scope.interpolate(value.as_str()?);
             let short = text(mount).unwrap_or_default();
             let mut parts = short.split(':').map(str::to_owned);
@@ -367,13 +373,13 @@ impl ComposeFileReader<'_> {
         }
     }
 
-    /// Like [`ComposeFileReader::paths`], for the files that a container gets. Those outside the
-    /// project are noted too.
+    /// Like [`ComposeFileReader::project_paths`], for the files that a container gets. Those
+    /// outside the project are noted too.
     fn input_files(&mut self, value: &Value, base: &str) -> Vec<String> {
-        let names = raw_texts(value).flat_map(variables::names);
+        let names = raw_strings(value).flat_map(variables::variable_names);
         self.found.path_variables.extend(names.map(str::to_owned));
         for text in self
-            .texts(value)
+            .interpolated_strings(value)
             .into_iter()
             .filter(|text| !text.starts_with('/') && resolve_in_project(base, text).is_none())
         {
@@ -383,10 +389,10 @@ impl ComposeFileReader<'_> {
                 is_read_only: true,
             });
         }
-        self.paths(value, base)
+        self.project_paths(value, base)
     }
 
-    fn build(&self, service: &str, build: &Value, base: &str) -> Option<BuildSpec> {
+    fn read_build_spec(&self, service: &str, build: &Value, base: &str) -> Option<BuildSpec> {
         let text =
             |value: &Value, default| self.scope.interpolate(value.as_str().unwrap_or(default));
         let context = build.get("context").unwrap_or(build);
@@ -398,11 +404,11 @@ impl ComposeFileReader<'_> {
             service,
             context,
             &path,
-            &inline.unwrap_or_else(|| self.text(&path)),
+            &inline.unwrap_or_else(|| self.read_text(&path)),
         ))
     }
 
-    fn search_document(&mut self, document: &Value, base: &str) {
+    fn collect_document_references(&mut self, document: &Value, base: &str) {
         let mut rest = document.clone();
         let services = rest
             .as_mapping_mut()
@@ -413,47 +419,47 @@ impl ComposeFileReader<'_> {
         );
         for (name, service) in mapping_entries(&services) {
             let is_optional = !service["profiles"].is_null() && !extended.contains(&name);
-            self.search(service, base, is_optional.then_some(&name));
+            self.collect_references(service, base, is_optional.then_some(&name));
         }
-        self.search(&rest, base, None);
+        self.collect_references(&rest, base, None);
     }
 
     /// Recursively finds variables and files in `value`, since YAML anchors can be anywhere. The
     /// parser limits the depth. `optional` is the service with `profiles` that the value belongs
     /// to.
-    fn search(&mut self, value: &Value, base: &str, optional: Option<&str>) {
-        variables::names(value.as_str().unwrap_or_default())
-            .for_each(|name| self.note_variable(name, optional));
+    fn collect_references(&mut self, value: &Value, base: &str, optional: Option<&str>) {
+        variables::variable_names(value.as_str().unwrap_or_default())
+            .for_each(|name| self.record_variable_use(name, optional));
         value
             .as_sequence()
             .into_iter()
             .flatten()
-            .for_each(|item| self.search(item, base, optional));
+            .for_each(|item| self.collect_references(item, base, optional));
         for (key, value) in mapping_entries(value) {
             if key == "env_file" {
                 let files = self.input_files(value, base);
                 self.found.env_files.extend(files);
             } else if key == "environment" || key == "args" {
-                let listed = items(value).iter().filter_map(yaml::scalar_to_string);
+                let listed = list_items(value).iter().filter_map(yaml::scalar_to_string);
                 let unset = mapping_entries(value)
                     .filter_map(|(name, value)| value.is_null().then_some(name));
-                for name in listed.chain(unset).filter(|name| is_name(name)) {
-                    self.note_variable(&name, optional);
+                for name in listed.chain(unset).filter(|name| is_variable_name(name)) {
+                    self.record_variable_use(&name, optional);
                 }
             } else if key == "extends" {
                 let own = self.found.services.len();
-                for extended in self.paths(&value["file"], base) {
-                    self.read(&extended, &directory_of(&extended));
+                for extended in self.project_paths(&value["file"], base) {
+                    self.read_compose_file(&extended, &directory_of(&extended));
                 }
                 self.found.services.truncate(own);
             } else if value["condition"].as_str() == Some("service_completed_successfully") {
                 self.jobs.push(key);
             }
-            self.search(value, base, optional);
+            self.collect_references(value, base, optional);
         }
     }
 
-    fn note_variable(&mut self, name: &str, optional: Option<&str>) {
+    fn record_variable_use(&mut self, name: &str, optional: Option<&str>) {
         match optional {
             Some(service) => self
                 .found
@@ -478,15 +484,15 @@ impl ComposeFileReader<'_> {
     }
 
     /// The paths inside the project that a value names.
-    fn paths(&self, value: &Value, base: &str) -> Vec<String> {
-        self.texts(value)
+    fn project_paths(&self, value: &Value, base: &str) -> Vec<String> {
+        self.interpolated_strings(value)
             .iter()
             .filter_map(|text| resolve_in_project(base, text))
             .collect()
     }
 
-    fn texts(&self, value: &Value) -> Vec<String> {
-        raw_texts(value)
+    fn interpolated_strings(&self, value: &Value) -> Vec<String> {
+        raw_strings(value)
             .filter_map(|text| self.scope.interpolate(text))
             .collect()
     }
@@ -502,9 +508,9 @@ fn directory_of(path: &str) -> String {
 }
 
 /// Returns the strings in a value that is a string, a list, or a list of `path:` entries.
-fn raw_texts(value: &Value) -> impl Iterator<Item = &str> {
-    let texts = items(value)
+fn raw_strings(value: &Value) -> impl Iterator<Item = &str> {
+    let texts = list_items(value)
         .iter()
-        .flat_map(|item| items(item.get("path").unwrap_or(item)));
+        .flat_map(|item| list_items(item.get("path").unwrap_or(item)));
     texts.filter_map(Value::as_str)
 }

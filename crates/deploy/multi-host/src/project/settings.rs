@@ -2,14 +2,14 @@
 
 use compose::files::Label;
 use problem::Problem;
-use sys::text::suggest::similar;
+use sys::text::suggest::similar_names;
 
 use super::{
-    variables::{is_name, split_name},
-    yaml::{self, Value, items, mapping_entries, resolve_in_project, scalar_to_string},
+    variables::{is_variable_name, split_variable_name},
+    yaml::{self, Value, list_items, mapping_entries, resolve_in_project, scalar_to_string},
 };
 
-const KEYS: [&str; 9] = [
+const TOP_LEVEL_KEYS: [&str; 9] = [
     "hosts",
     "services",
     "name",
@@ -21,7 +21,7 @@ const KEYS: [&str; 9] = [
     "exclude",
 ];
 /// The keys of a service, each with its label and the values for `false` and `true`.
-const LABELS: [(&str, &str, [&str; 2]); 4] = [
+const SERVICE_KEY_LABELS: [(&str, &str, [&str; 2]); 4] = [
     ("http", "ProxyMode", ["tcp", "http"]),
     ("ingress", "SidecarIngress", ["false", "true"]),
     ("direct", "SidecarDirect", ["false", "true"]),
@@ -86,7 +86,7 @@ impl Settings {
             ..Self::default()
         };
         match yaml::parse(text) {
-            Ok(document) => settings.read(&document),
+            Ok(document) => settings.read_document(&document),
             Err(error) => settings
                 .errors
                 .push(settings.error_in_line(error.line, &error.text)),
@@ -94,27 +94,29 @@ impl Settings {
         settings
     }
 
-    fn read(&mut self, document: &Value) {
+    fn read_document(&mut self, document: &Value) {
         for (key, value) in mapping_entries(document) {
             match &*key {
                 "hosts" => mapping_entries(value)
                     .for_each(|(host, services)| self.read_host(host, services)),
                 "services" => self.read_services(value),
                 "name" => self.read_name(value),
-                "files" => self.files = self.paths(&key, value),
-                "env_files" => self.env_files = self.paths(&key, value),
-                "include" => self.include = self.paths(&key, value),
-                "exclude" => self.exclude = self.paths(&key, value),
+                "files" => self.files = self.read_paths(&key, value),
+                "env_files" => self.env_files = self.read_paths(&key, value),
+                "include" => self.include = self.read_paths(&key, value),
+                "exclude" => self.exclude = self.read_paths(&key, value),
                 "environment" => self.read_environment(value),
-                "profiles" => self.profiles = self.names(&[&key], value),
+                "profiles" => self.profiles = self.read_names(&[&key], value),
                 // As in a Compose file, these hold anchors.
                 _ if key.starts_with("x-") => {}
-                _ => self.errors.push(self.unknown("key", &[&key], &KEYS)),
+                _ => self
+                    .errors
+                    .push(self.unknown_name_error("key", &[&key], &TOP_LEVEL_KEYS)),
             }
         }
         if self.hosts.is_empty() || self.hosts.len() > HOSTS_MAX {
             self.hosts.clear();
-            self.reject(
+            self.add_error(
                 &["hosts"],
                 &format!(
                     "expected `hosts:` followed by 1 to {HOSTS_MAX} indented lines such as \
@@ -125,12 +127,12 @@ impl Settings {
     }
 
     fn read_host(&mut self, host: String, services: &Value) {
-        let services = self.names(&["hosts", &host], services);
+        let services = self.read_names(&["hosts", &host], services);
         if host.is_empty()
             || host.starts_with('-')
             || host.contains(|char: char| char.is_whitespace() || char.is_control())
         {
-            return self.reject(
+            return self.add_error(
                 &["hosts", &host],
                 &format!(
                     "{host:?} is not an SSH destination such as deploy@203.0.113.7 or \
@@ -142,21 +144,21 @@ impl Settings {
     }
 
     fn read_services(&mut self, services: &Value) {
-        for (service, keys) in self.mapping(&["services"], services, "web: {http: true}") {
-            for (key, value) in self.mapping(&["services", &service], keys, "http: true") {
+        for (service, keys) in self.read_mapping(&["services"], services, "web: {http: true}") {
+            for (key, value) in self.read_mapping(&["services", &service], keys, "http: true") {
                 let key_path = ["services", &service, &key];
                 match (
-                    LABELS.iter().find(|(known, ..)| *known == key),
+                    SERVICE_KEY_LABELS.iter().find(|(known, ..)| *known == key),
                     value.as_bool(),
                 ) {
                     (None, _) => {
-                        self.errors.push(self.unknown(
+                        self.errors.push(self.unknown_name_error(
                             "key",
                             &key_path,
-                            &LABELS.map(|(key, ..)| key),
+                            &SERVICE_KEY_LABELS.map(|(key, ..)| key),
                         ));
                     }
-                    (_, None) => self.reject(
+                    (_, None) => self.add_error(
                         &key_path,
                         &format!(
                             "services.{service}.{key}: expected true or false, got {:?}",
@@ -175,8 +177,8 @@ impl Settings {
 
     fn read_name(&mut self, value: &Value) {
         let name = scalar_to_string(value).unwrap_or_default();
-        if name.is_empty() || name != project_name(&name) {
-            return self.reject(
+        if name.is_empty() || name != normalize_project_name(&name) {
+            return self.add_error(
                 &["name"],
                 &format!(
                     "invalid project name {name:?}: use lowercase letters and digits, with - or _ \
@@ -188,10 +190,10 @@ impl Settings {
     }
 
     fn read_environment(&mut self, value: &Value) {
-        for item in self.names(&["environment"], value) {
+        for item in self.read_names(&["environment"], value) {
             // Keep only the name for messages, since whatever follows it may be a secret.
-            let (name, _) = split_name(&item);
-            let error = if !is_name(&item) {
+            let (name, _) = split_variable_name(&item);
+            let error = if !is_variable_name(&item) {
                 format!(
                     "invalid entry for {name:?} under `environment`: list only variable names, \
                      and set the values in your shell"
@@ -205,18 +207,18 @@ impl Settings {
                 self.environment.push(item);
                 continue;
             };
-            self.reject(&["environment", name], &error);
+            self.add_error(&["environment", name], &error);
         }
     }
 
-    fn mapping<'a>(
+    fn read_mapping<'a>(
         &mut self,
         key_path: &[&str],
         value: &'a Value,
         example: &str,
     ) -> Vec<(String, &'a Value)> {
         if !value.is_mapping() && !value.is_null() {
-            self.reject(
+            self.add_error(
                 key_path,
                 &format!(
                     "expected keys below {}, such as `{example}`",
@@ -227,10 +229,13 @@ impl Settings {
         mapping_entries(value).collect()
     }
 
-    fn names(&mut self, key_path: &[&str], value: &Value) -> Vec<String> {
-        let names: Vec<_> = items(value).iter().filter_map(scalar_to_string).collect();
-        if names.len() < items(value).len() {
-            self.reject(
+    fn read_names(&mut self, key_path: &[&str], value: &Value) -> Vec<String> {
+        let names: Vec<_> = list_items(value)
+            .iter()
+            .filter_map(scalar_to_string)
+            .collect();
+        if names.len() < list_items(value).len() {
+            self.add_error(
                 key_path,
                 &format!("expected a list such as [a, b] for {}", key_path.join(".")),
             );
@@ -238,16 +243,16 @@ impl Settings {
         names
     }
 
-    fn paths(&mut self, key: &str, value: &Value) -> Vec<String> {
+    fn read_paths(&mut self, key: &str, value: &Value) -> Vec<String> {
         let mut paths = Vec::new();
-        for path in self.names(&[key], value) {
+        for path in self.read_names(&[key], value) {
             match resolve_in_project("", &path)
                 .filter(|path| !path.is_empty() && !path.contains('*'))
             {
                 Some(path) => paths.push(path),
                 // An absolute path refers to a file on the hosts.
                 None if key == "env_files" && path.starts_with('/') => paths.push(path),
-                None => self.reject(
+                None => self.add_error(
                     &[key, &path],
                     &format!(
                         "{key}: expected a path inside the project directory, without wildcards, \
@@ -260,39 +265,43 @@ impl Settings {
     }
 
     /// The errors for the names that the Compose file lacks.
-    pub fn unknown_services(&self, known: &[&str]) -> Vec<Problem> {
+    pub fn unknown_service_errors(&self, known: &[&str]) -> Vec<Problem> {
         let mut errors = Vec::new();
         for (host, services) in &self.hosts {
             let unknown = services
                 .iter()
                 .filter(|name| !known.contains(&name.as_str()));
-            errors
-                .extend(unknown.map(|name| self.unknown("service", &["hosts", host, name], known)));
+            errors.extend(
+                unknown
+                    .map(|name| self.unknown_name_error("service", &["hosts", host, name], known)),
+            );
         }
         let labelled = self.labels.iter().map(|label| &label.service);
         let unknown = labelled.filter(|name| !known.contains(&name.as_str()));
-        errors.extend(unknown.map(|name| self.unknown("service", &["services", name], known)));
+        errors.extend(
+            unknown.map(|name| self.unknown_name_error("service", &["services", name], known)),
+        );
         errors
     }
 
     pub fn is_placed(&self, service: &str) -> bool {
-        self.placed().any(|name| name == service)
+        self.placed_services().any(|name| name == service)
     }
 
     /// The services of all hosts.
-    pub fn placed(&self) -> impl Iterator<Item = &str> {
+    pub fn placed_services(&self) -> impl Iterator<Item = &str> {
         let services = self.hosts.iter().flat_map(|(_, services)| services);
         services.map(String::as_str)
     }
 
-    fn unknown(&self, kind: &str, key_path: &[&str], known: &[&str]) -> Problem {
+    fn unknown_name_error(&self, kind: &str, key_path: &[&str], known: &[&str]) -> Problem {
         self.error_at(
             key_path,
             &unknown_name_message(kind, key_path.last().unwrap_or(&""), known),
         )
     }
 
-    fn reject(&mut self, key_path: &[&str], text: &str) {
+    fn add_error(&mut self, key_path: &[&str], text: &str) {
         self.errors.push(self.error_at(key_path, text));
     }
 
@@ -335,7 +344,7 @@ pub fn unknown_name_message(kind: &str, word: &str, known: &[&str]) -> String {
              [web, db]"
         );
     }
-    match similar(word, known).first() {
+    match similar_names(word, known).first() {
         Some(meant) => format!("unknown {kind} {word:?}; did you mean {meant}?"),
         None => format!(
             "unknown {kind} {word:?}, expected one of: {}",
@@ -345,7 +354,7 @@ pub fn unknown_name_message(kind: &str, word: &str, known: &[&str]) -> String {
 }
 
 /// Normalises a string to a project name, as Compose does.
-pub(crate) fn project_name(text: &str) -> String {
+pub(crate) fn normalize_project_name(text: &str) -> String {
     let mut name = text.to_lowercase();
     name.retain(|char| char.is_ascii_alphanumeric() || "-_".contains(char));
     name.trim_start_matches(['-', '_']).to_owned()

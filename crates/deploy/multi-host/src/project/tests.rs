@@ -3,7 +3,7 @@ use std::{fs, path::Path, process::Command};
 use compose::rules::teardown::{KeepReason, VolumeFacts};
 
 use super::{
-    checkout::Checkout, references::References, settings::Settings, variables::VariableScope,
+    checkout::Checkout, references::ComposeReferences, settings::Settings, variables::VariableScope,
 };
 
 const HOSTS: &str = "hosts:\n  web-01: [web, db]\n";
@@ -20,7 +20,7 @@ fn open(root: &Path) -> Checkout {
 }
 
 fn sent(root: &Path) -> String {
-    let entries = open(root).manifest().unwrap().entries;
+    let entries = open(root).build_manifest().unwrap().entries;
     entries
         .into_iter()
         .map(|entry| entry.path)
@@ -61,7 +61,11 @@ fn file_is_read_as_editors_save_it() {
 fn all_faults_are_reported_with_their_lines() {
     let text = "# wbe\nhosts:\n  -oProxyCommand=x: []\n  one:\n    - wbe\nservices:\n  web: {htpp: true, data: maybe}\nfile: a\nexclude: [../b]\nname: My Shop";
     let settings = Settings::parse("f", text);
-    let errors = [settings.errors.clone(), settings.unknown_services(&["web"])].concat();
+    let errors = [
+        settings.errors.clone(),
+        settings.unknown_service_errors(&["web"]),
+    ]
+    .concat();
     let expected = [
         "f, line 3: \"-oProxyCommand=x\" is not an SSH destination",
         "f, line 7: unknown key \"htpp\"; did you mean http?",
@@ -129,7 +133,7 @@ services: {web: {<<: *app, ports: !reset []}}";
         ".env app compose.yaml key prod.env sub/db.env sub/more.yaml"
     );
     assert_eq!(
-        open(root.path()).manifest().unwrap().absent,
+        open(root.path()).build_manifest().unwrap().absent,
         ["only-on-hosts.env", "sub/.env"]
     );
 
@@ -140,7 +144,9 @@ services: {web: {<<: *app, ports: !reset []}}";
         .status()
         .unwrap();
     let checkout = open(root.path());
-    let omissions = checkout.omissions(&checkout.manifest().unwrap()).unwrap();
+    let omissions = checkout
+        .report_omissions(&checkout.build_manifest().unwrap())
+        .unwrap();
     assert_eq!(
         omissions[0].what,
         "your checkout lacks the content of theme"
@@ -239,13 +245,14 @@ fn external_volumes_are_recognised_in_every_spelling() {
             format!("volumes: {{{volumes}}}"),
         )
         .unwrap();
-        let references = References::find(root.path(), &Settings::default(), &|_| true).unwrap();
+        let references =
+            ComposeReferences::find(root.path(), &Settings::default(), &|_| true).unwrap();
         let volume = VolumeFacts {
             name: "shop_rows",
             ..VolumeFacts::default()
         };
         assert_eq!(
-            references.volumes.protects("shop", volume),
+            references.volumes.reason_to_keep("shop", volume),
             expected,
             "{volumes}"
         );

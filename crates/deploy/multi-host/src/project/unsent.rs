@@ -9,18 +9,18 @@ use std::{
 
 use compose::files::{
     Manifest, git, relative_path,
-    tree::{files, is_within, may_be_data},
+    tree::{is_within, may_be_data, walk_files},
 };
 use sys::text::{format_list, pluralize};
 
-use super::{Checkout, builds::fixed_part, yaml::resolve_in_project};
+use super::{Checkout, builds::path_before_wildcard, yaml::resolve_in_project};
 use crate::messages::MountInput;
 
 /// Maximum number of files of one mount that are compared with the hosts.
-const COMPARED_MAX: usize = 2000;
+const COMPARED_FILES_MAX: usize = 2000;
 
 /// Files that only the data directory of a database has.
-const DATABASE_MARKERS: [&str; 4] = ["PG_VERSION", "WiredTiger", "dump.rdb", "ibdata1"];
+const DATABASE_MARKER_FILES: [&str; 4] = ["PG_VERSION", "WiredTiger", "dump.rdb", "ibdata1"];
 
 /// What the user's machine has at the source of a mount.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Checkout {
     /// declare are returned, so a host cannot ask about other local files.
     pub(crate) fn local_source(&self, input: &MountInput) -> Option<LocalSource> {
         if let Some(path) = &input.project_path {
-            return self.locate(&resolve_in_project("", path)?);
+            return self.locate_source(&resolve_in_project("", path)?);
         }
         let bind = self.references.binds.iter().find(|bind| {
             let tail = bind
@@ -56,10 +56,10 @@ impl Checkout {
                     || Path::new(&bind.target) == Path::new(&input.mount.target))
                 && Path::new(&input.mount.source).ends_with(PathBuf::from_iter(tail))
         })?;
-        self.locate(&bind.source)
+        self.locate_source(&bind.source)
     }
 
-    pub(crate) fn locate(&self, source: &str) -> Option<LocalSource> {
+    pub(crate) fn locate_source(&self, source: &str) -> Option<LocalSource> {
         let path = match Path::new(source).strip_prefix("~") {
             Ok(rest) => env::home_dir()?.join(rest),
             Err(_) => self.root.join(source),
@@ -73,7 +73,7 @@ impl Checkout {
 
     /// Lists a mount's files that are not uploaded, relative to the mount. `nested` are the
     /// project's other mounts, which are checked separately.
-    pub(crate) fn unsent_in(
+    pub(crate) fn unsent_files_in(
         &self,
         source: &LocalSource,
         nested: &[&str],
@@ -99,21 +99,24 @@ impl Checkout {
                 })
                 && !self.is_sidecar_file(&name)
         };
-        let all = files(&real, |file| {
+        let all = walk_files(&real, |file| {
             is_wanted(file) && !is_within(&name(file), &self.settings.exclude)
         })
         .flatten();
         let unsent = all.filter(|(file, _)| file.is_file() && is_unsent(file));
         unsent
             .filter_map(|(file, _)| relative_path(&real, &file))
-            .take(COMPARED_MAX)
+            .take(COMPARED_FILES_MAX)
             .collect()
     }
 
     /// Whether a container on the user's machine seems to have written a file.
     pub(crate) fn is_local_data(&self, file: &Path) -> bool {
         let owner = |path: &Path| path.metadata().ok().map(|metadata| metadata.uid());
-        owner(file) != owner(&self.root) || DATABASE_MARKERS.iter().any(|name| file.ends_with(name))
+        owner(file) != owner(&self.root)
+            || DATABASE_MARKER_FILES
+                .iter()
+                .any(|name| file.ends_with(name))
     }
 
     /// The paths that the Dockerfile of a service copies from this checkout, but not from the sent
@@ -132,8 +135,9 @@ impl Checkout {
             ".dockerignore".into()
         };
         // Git interprets a `.dockerignore` almost as Docker does.
-        let untracked = git::untracked_unless(&self.root.join(&build.context), &ignore_file)
-            .unwrap_or_default();
+        let untracked =
+            git::untracked_files_not_ignored_by(&self.root.join(&build.context), &ignore_file)
+                .unwrap_or_default();
         let mut unsent = Vec::from_iter(
             untracked
                 .iter()
@@ -156,9 +160,9 @@ impl Checkout {
         // Unlike Docker, Git does not look into an ignored directory for exceptions.
         let patterns = fs::read_to_string(self.root.join(&build.context).join(ignore_file))
             .unwrap_or_default();
-        let exceptions = patterns
-            .lines()
-            .filter_map(|line| fixed_part(&build.context, line.trim().strip_prefix('!')?));
+        let exceptions = patterns.lines().filter_map(|line| {
+            path_before_wildcard(&build.context, line.trim().strip_prefix('!')?)
+        });
         let exceptions = Vec::from_iter(exceptions.filter(|path| is_within(path, &build.copied)));
         unsent.extend(
             build
@@ -204,11 +208,11 @@ fn is_hidden(file: &Path) -> bool {
 
 /// Whether a file is clutter from editors, test runs or file managers.
 fn is_clutter(file: &Path) -> bool {
-    const DIRECTORIES: [&str; 6] = [".venv", "coverage", "htmlcov", "log", "tmp", "venv"];
-    const ENDINGS: [&str; 6] = [".DS_Store", ".log", ".pyc", ".sqlite3", ".swp", "~"];
+    const CLUTTER_DIRECTORIES: [&str; 6] = [".venv", "coverage", "htmlcov", "log", "tmp", "venv"];
+    const CLUTTER_SUFFIXES: [&str; 6] = [".DS_Store", ".log", ".pyc", ".sqlite3", ".swp", "~"];
     let name = file.to_string_lossy();
-    DIRECTORIES
+    CLUTTER_DIRECTORIES
         .iter()
         .any(|directory| file.ends_with(directory))
-        || ENDINGS.iter().any(|ending| name.ends_with(ending))
+        || CLUTTER_SUFFIXES.iter().any(|ending| name.ends_with(ending))
 }

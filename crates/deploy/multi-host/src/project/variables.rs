@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use compose::files::names::env_file_value;
 
 /// Maximum depth of variables that refer to other variables.
-const DEPTH_MAX: usize = 8;
+const INTERPOLATION_DEPTH_MAX: usize = 8;
 
 /// The values that Compose will have on the hosts.
 #[derive(Default)]
@@ -19,7 +19,7 @@ pub(super) struct VariableScope {
 
 impl VariableScope {
     pub(super) fn get(&self, name: &str) -> Option<String> {
-        self.value(name, 0).flatten()
+        self.resolve_variable(name, 0).flatten()
     }
 
     /// Replaces `$NAME`, `${NAME}` and the forms with `-`, `+` and `?`. Returns `None` if only a
@@ -35,7 +35,7 @@ impl VariableScope {
             (expression, text) = match rest.split_at_checked(1)? {
                 ("$", rest) => ("$", rest),
                 ("{", braced) => split_at_closing_brace(braced)?,
-                _ => split_name(rest),
+                _ => split_variable_name(rest),
             };
             expanded += before;
             expanded += &self.evaluate(expression, depth + 1)?;
@@ -44,9 +44,9 @@ impl VariableScope {
     }
 
     fn evaluate(&self, expression: &str, depth: usize) -> Option<String> {
-        let (name, modifier) = split_name(expression);
+        let (name, modifier) = split_variable_name(expression);
         let value = self
-            .value(name, depth)?
+            .resolve_variable(name, depth)?
             .filter(|value| !(value.is_empty() && modifier.starts_with(':')));
         match modifier.trim_start_matches(':').split_at_checked(1) {
             _ if expression == "$" => Some("$".to_owned()),
@@ -63,8 +63,8 @@ impl VariableScope {
 
     /// Looks up a variable. The outer `None` means an unknown value, and the inner one an unset
     /// variable.
-    fn value(&self, name: &str, depth: usize) -> Option<Option<String>> {
-        if depth > DEPTH_MAX {
+    fn resolve_variable(&self, name: &str, depth: usize) -> Option<Option<String>> {
+        if depth > INTERPOLATION_DEPTH_MAX {
             return None;
         }
         if let Some(value) = self.forwarded.get(name) {
@@ -91,7 +91,7 @@ impl VariableScope {
         let mut found = BTreeSet::new();
         let mut open = vec![text.to_owned()];
         while let Some(text) = open.pop() {
-            for name in names(&text) {
+            for name in variable_names(&text) {
                 if found.insert(name.to_owned()) {
                     open.extend(env_file_value(&self.env_files, name));
                 }
@@ -110,18 +110,18 @@ fn split_at_closing_brace(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Whether `text` is a valid variable name.
-pub(super) fn is_name(text: &str) -> bool {
-    !text.is_empty() && split_name(text).1.is_empty()
+pub(super) fn is_variable_name(text: &str) -> bool {
+    !text.is_empty() && split_variable_name(text).1.is_empty()
 }
 
 /// The names of the variables in a text.
-pub(super) fn names(text: &str) -> impl Iterator<Item = &str> {
+pub(super) fn variable_names(text: &str) -> impl Iterator<Item = &str> {
     let uses = text.split("$$").flat_map(|part| part.split('$').skip(1));
-    uses.map(|rest| split_name(rest.trim_start_matches('{')).0)
+    uses.map(|rest| split_variable_name(rest.trim_start_matches('{')).0)
         .filter(|name| !name.is_empty())
 }
 
-pub(super) fn split_name(text: &str) -> (&str, &str) {
+pub(super) fn split_variable_name(text: &str) -> (&str, &str) {
     text.split_at(
         text.find(|char: char| !char.is_ascii_alphanumeric() && char != '_')
             .unwrap_or(text.len()),

@@ -3,7 +3,7 @@
 use sys::files::user_file;
 pub(super) use yaml_serde::Value;
 
-pub(super) const FILE_BYTES_MAX: u64 = 16 << 20;
+pub(super) const YAML_FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Number of passes over merge keys. Each pass resolves only one level of nesting.
 const MERGE_DEPTH_MAX: usize = 8;
@@ -61,10 +61,10 @@ pub(super) fn parse(text: &str) -> Result<Value, SyntaxError> {
         (0..MERGE_DEPTH_MAX).try_for_each(|_| document.apply_merge())?;
         Ok(document)
     });
-    parsed.map_err(|error| explain(&error, text))
+    parsed.map_err(|error| to_syntax_error(&error, text))
 }
 
-fn explain(error: &yaml_serde::Error, source: &str) -> SyntaxError {
+fn to_syntax_error(error: &yaml_serde::Error, source: &str) -> SyntaxError {
     let message = user_file::redact_value(&error.to_string());
     let mut line = error.location().map(|location| location.line());
     let content = line
@@ -103,7 +103,7 @@ pub(super) fn scalar_to_string(value: &Value) -> Option<String> {
 }
 
 /// Returns the items of a list. A single value counts as a list of one.
-pub(super) fn items(value: &Value) -> &[Value] {
+pub(super) fn list_items(value: &Value) -> &[Value] {
     match value.as_sequence() {
         Some(items) => items,
         None if value.is_null() => &[],

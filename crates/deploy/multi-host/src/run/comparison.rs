@@ -7,7 +7,7 @@ use std::{
 };
 
 use compose::{
-    files::{Manifest, content::quick_id},
+    files::{Manifest, content::quick_content_id},
     rules::FailedCheck,
 };
 use problem::Problem;
@@ -21,8 +21,8 @@ use crate::{
     transport::Session,
 };
 
-const PART: &str = "files";
-const OUTSIDE_FIX: &str = "files outside the directory of sidecar.yaml are never uploaded; move them into the project, \
+const PROBLEM_COMPONENT: &str = "files";
+const OUTSIDE_PROJECT_ADVICE: &str = "files outside the directory of sidecar.yaml are never uploaded; move them into the project, \
      or use an absolute path if they belong to the host";
 
 /// The comparison of the mounts on the hosts with the user's machine.
@@ -38,8 +38,8 @@ impl MountComparison<'_> {
     pub(super) fn run(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
         let mut failed = Vec::new();
         for (index, host) in hosts.facts.iter().enumerate() {
-            let mut problems = self.outside_env_files(&mut hosts.sessions[index]);
-            for input in host.inputs(self.options) {
+            let mut problems = self.compare_outside_env_files(&mut hosts.sessions[index]);
+            for input in host.mount_inputs(self.options) {
                 let local = self.checkout.local_source(input);
                 let is_lacking =
                     !input.is_in_use && !input.is_sent && input.host_files == HostFiles::None;
@@ -80,13 +80,13 @@ impl MountComparison<'_> {
 
     /// Compares the env files outside the project. Compose reads them on the host, so they are in
     /// no report.
-    fn outside_env_files(&self, session: &mut Session) -> Vec<Problem> {
+    fn compare_outside_env_files(&self, session: &mut Session) -> Vec<Problem> {
         let binds = self.checkout.references.binds.iter();
         let outside = binds.filter(|bind| bind.target.is_empty() && bind.source.starts_with(".."));
         let warnings = outside.filter_map(|bind| {
             let local = self
                 .checkout
-                .locate(&bind.source)
+                .locate_source(&bind.source)
                 .filter(|local| local.path.is_file())?;
             let files = differing_files(
                 session,
@@ -94,7 +94,7 @@ impl MountComparison<'_> {
                 Path::new(&bind.source),
                 vec![String::new()],
             );
-            difference_warning(&files, OUTSIDE_FIX)
+            difference_warning(&files, OUTSIDE_PROJECT_ADVICE)
         });
         warnings.collect()
     }
@@ -133,7 +133,7 @@ impl MountComparison<'_> {
             .filter(|_| title.starts_with('~') && (is_empty || input.access != Access::Data))
         {
             let problem = Problem::failed(
-                PART,
+                PROBLEM_COMPONENT,
                 format!("{service} mounts {title}, which now means {source} instead of {previous}"),
             )
             .because("`~` is the SSH user's home directory, or root's whenever sidecar needs sudo")
@@ -148,14 +148,14 @@ impl MountComparison<'_> {
             let is_new_gap = input.is_missing || (is_empty && input.previous_source.is_some());
             let what = format!("{service} mounts {title}, which is missing or empty on the host");
             return (is_new_gap && !is_filled_by_service(host, input)).then(|| {
-                Problem::warning(PART, what).fix(format!(
+                Problem::warning(PROBLEM_COMPONENT, what).fix(format!(
                     "if {service} needs files in it, create them on the host, and then restart \
                      {service}"
                 ))
             });
         }
         let problem = Problem::failed(
-            PART,
+            PROBLEM_COMPONENT,
             format!("{service} mounts {title}, which is not uploaded"),
         );
         if input.project_path.is_some() {
@@ -179,7 +179,7 @@ impl MountComparison<'_> {
                  files into the project"
             ));
         let may_work = !input.is_missing
-            || runs_without(hosts, input)
+            || already_runs_with_empty_mount(hosts, input)
             || local.is_some_and(LocalSource::is_personal);
         is_empty.then(|| {
             if may_work {
@@ -203,17 +203,21 @@ impl MountComparison<'_> {
         let is_data = input.access == Access::Data;
         let is_written =
             |other: &MountInput| other.is_written && other.display_name() == input.display_name();
-        if local.is_personal() || (is_data && !input.is_sent && all_inputs(hosts).any(is_written)) {
+        if local.is_personal()
+            || (is_data && !input.is_sent && all_mount_inputs(hosts).any(is_written))
+        {
             return None;
         }
-        let nested =
-            Vec::from_iter(all_inputs(hosts).filter_map(|other| other.project_path.as_deref()));
-        let unsent = self.checkout.unsent_in(local, &nested, self.manifest);
+        let nested = Vec::from_iter(
+            all_mount_inputs(hosts).filter_map(|other| other.project_path.as_deref()),
+        );
+        let unsent = self.checkout.unsent_files_in(local, &nested, self.manifest);
         if is_data
             && !input.is_sent
-            && unsent
-                .iter()
-                .any(|file| self.checkout.is_local_data(&join(&local.path, file)))
+            && unsent.iter().any(|file| {
+                self.checkout
+                    .is_local_data(&join_unless_empty(&local.path, file))
+            })
         {
             return None;
         }
@@ -226,7 +230,7 @@ impl MountComparison<'_> {
                 "to deploy your version, list it under `include` in sidecar.yaml; if it is data \
                  or belongs to the host, list it under `exclude`"
             }
-            None => OUTSIDE_FIX,
+            None => OUTSIDE_PROJECT_ADVICE,
         };
         difference_warning(
             &differing_files(session, local, Path::new(&input.mount.source), unsent),
@@ -235,7 +239,7 @@ impl MountComparison<'_> {
     }
 }
 
-fn all_inputs(hosts: &[Host]) -> impl Iterator<Item = &MountInput> {
+fn all_mount_inputs(hosts: &[Host]) -> impl Iterator<Item = &MountInput> {
     hosts.iter().flat_map(|host| &host.report.inputs)
 }
 
@@ -252,8 +256,8 @@ fn is_filled_by_service(host: &Host, input: &MountInput) -> bool {
 }
 
 /// Whether a service already runs with an empty directory in place of this mount's files.
-fn runs_without(hosts: &[Host], MountInput { mount, .. }: &MountInput) -> bool {
-    let mut same = all_inputs(hosts)
+fn already_runs_with_empty_mount(hosts: &[Host], MountInput { mount, .. }: &MountInput) -> bool {
+    let mut same = all_mount_inputs(hosts)
         .filter(|other| other.mount.service == mount.service && other.mount.target == mount.target);
     same.any(|other| {
         other.is_in_use && !other.is_missing && !matches!(other.host_files, HostFiles::Some(_))
@@ -265,7 +269,7 @@ fn difference_warning(files: &[String], fix: &str) -> Option<Problem> {
         "these files are not uploaded, and differ or are missing on the host: {}",
         format_list(files)
     );
-    (!files.is_empty()).then(|| Problem::warning(PART, what).fix(fix))
+    (!files.is_empty()).then(|| Problem::warning(PROBLEM_COMPONENT, what).fix(fix))
 }
 
 /// Returns the display names of those `files` that differ between `local` and the host's `remote`
@@ -279,15 +283,20 @@ fn differing_files(
     if files.is_empty() || session.revision < ProtocolRevision::V0_7 {
         return Vec::new();
     }
-    let request = Request::Identify(files.iter().map(|file| join(remote, file)).collect());
+    let request = Request::Identify(
+        files
+            .iter()
+            .map(|file| join_unless_empty(remote, file))
+            .collect(),
+    );
     // The next request reports a broken connection.
     let ids: Vec<Option<String>> = session.call(&request).unwrap_or_default();
     let differs = |file: &str, id: Option<String>| {
-        id.zip(quick_id(&join(&local.path, file)))
+        id.zip(quick_content_id(&join_unless_empty(&local.path, file)))
             .is_some_and(|(theirs, own)| theirs != own)
     };
     let title = |file| {
-        join(Path::new(&local.display_name), file)
+        join_unless_empty(Path::new(&local.display_name), file)
             .display()
             .to_string()
     };
@@ -300,7 +309,7 @@ fn differing_files(
 }
 
 /// Joins a path and a file name. An empty `file` gives the path itself, without a trailing slash.
-fn join(path: &Path, file: &str) -> PathBuf {
+fn join_unless_empty(path: &Path, file: &str) -> PathBuf {
     path.join(file).components().collect()
 }
 
@@ -311,7 +320,7 @@ pub(super) fn build_warnings(
     manifest: &Manifest,
     options: &UpOptions,
 ) -> Vec<Problem> {
-    const REMEDY: &str = "if the Dockerfile needs it, list it under `include` in sidecar.yaml; otherwise add it to \
+    const UNSENT_BUILD_FILE_ADVICE: &str = "if the Dockerfile needs it, list it under `include` in sidecar.yaml; otherwise add it to \
          .dockerignore";
     let services = hosts.iter().flat_map(|host| &host.report.services);
     let built =
@@ -327,7 +336,10 @@ pub(super) fn build_warnings(
         );
         let unsent = format_list(unsent);
         let what = format!("the build context of {name} lacks {unsent}, which Git does not track");
-        warnings.extend((!unsent.is_empty()).then(|| Problem::warning(PART, what).fix(REMEDY)));
+        warnings.extend(
+            (!unsent.is_empty())
+                .then(|| Problem::warning(PROBLEM_COMPONENT, what).fix(UNSENT_BUILD_FILE_ADVICE)),
+        );
     }
     warnings
 }

@@ -8,7 +8,7 @@ use problem::{Error, Problem};
 use sys::text::pluralize;
 
 use super::{
-    hosts::{Hosts, NOTHING_CHANGED},
+    hosts::{Hosts, NOTHING_CHANGED_MESSAGE},
     up::request_in_parallel,
 };
 use crate::{
@@ -38,8 +38,8 @@ pub fn plan(
         .iter()
         .filter_map(|host| host.require_v0_7("`sidecar down`"));
     hosts.problems.extend(outdated);
-    hosts.report_problems(NOTHING_CHANGED)?;
-    hosts.lock()?;
+    hosts.report_problems(NOTHING_CHANGED_MESSAGE)?;
+    hosts.acquire_locks()?;
     hosts.ask_all(
         &|_| Request::PlanTeardown {
             removes_volumes,
@@ -69,7 +69,7 @@ pub fn plan(
         )
         .because("that host is skipped, or missing from sidecar.yaml")
     }));
-    hosts.report_problems(NOTHING_CHANGED)?;
+    hosts.report_problems(NOTHING_CHANGED_MESSAGE)?;
     Ok(steps(&hosts.facts))
 }
 
@@ -83,7 +83,10 @@ fn forbidden_deletions(host: &Host, checkout: &Checkout) -> Vec<Problem> {
             is_own_anonymous: is_anonymous_volume(name),
             ..VolumeFacts::default()
         };
-        let verb = match references.volumes.protects(&references.name, volume)? {
+        let verb = match references
+            .volumes
+            .reason_to_keep(&references.name, volume)?
+        {
             KeepReason::External => "calls",
             _ => "may call",
         };

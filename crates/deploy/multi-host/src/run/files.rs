@@ -16,17 +16,17 @@ use crate::{
     project::Checkout,
     transport::{
         Session,
-        frames::{next_chunk, stream},
+        frames::{forward_stream, next_chunk},
     },
 };
 
-const PART: &str = "files";
+const PROBLEM_COMPONENT: &str = "files";
 
 /// Maximum number of deleted files that are listed.
-const DELETIONS_MAX: usize = 50;
-/// Uploads below both this size and `SHOWN_FILES_MIN` are too quick to need a progress line.
-const SHOWN_BYTES_MIN: u64 = 1_000_000;
-const SHOWN_FILES_MIN: usize = 1000;
+const LISTED_DELETIONS_MAX: usize = 50;
+/// Uploads below both this size and `PROGRESS_FILES_MIN` are too quick to need a progress line.
+const PROGRESS_BYTES_MIN: u64 = 1_000_000;
+const PROGRESS_FILES_MIN: usize = 1000;
 
 pub(super) fn send_to_all(hosts: &mut Hosts, checkout: &Checkout, manifest: &Manifest) {
     let reporter = hosts.reporter;
@@ -37,7 +37,8 @@ pub(super) fn send_to_all(hosts: &mut Hosts, checkout: &Checkout, manifest: &Man
             .zip(&mut hosts.facts)
             .map(|(session, host)| {
                 scope.spawn(move || {
-                    send(session, checkout, manifest, reporter).map(|sent| host.received = sent)
+                    upload_missing_files(session, checkout, manifest, reporter)
+                        .map(|sent| host.received = sent)
                 })
             })
             .collect();
@@ -46,11 +47,11 @@ pub(super) fn send_to_all(hosts: &mut Hosts, checkout: &Checkout, manifest: &Man
             .map(|running| running.join().expect("sending does not panic"))
             .collect()
     });
-    hosts.drop_failed(outcomes);
+    hosts.drop_failed_hosts(outcomes);
 }
 
 /// Uploads the files whose content the host lacks, and returns their paths.
-fn send(
+fn upload_missing_files(
     session: &mut Session,
     checkout: &Checkout,
     manifest: &Manifest,
@@ -67,7 +68,7 @@ fn send(
             )
         })?;
         total += checkout
-            .source(path)
+            .upload_source(path)
             .symlink_metadata()
             .map_or(0, |file| file.len());
     }
@@ -76,26 +77,26 @@ fn send(
         pluralize(lacking.len(), "file"),
         format_size(total)
     );
-    let is_shown = total >= SHOWN_BYTES_MIN || lacking.len() >= SHOWN_FILES_MIN;
-    let mut meter = ProgressMeter::new(reporter, &session.destination, PART, total);
+    let is_shown = total >= PROGRESS_BYTES_MIN || lacking.len() >= PROGRESS_FILES_MIN;
+    let mut meter = ProgressMeter::new(reporter, &session.destination, PROBLEM_COMPONENT, total);
     if is_shown {
         meter.print_status(&format!("uploading {summary}"));
     }
     for path in &lacking {
-        let mut file = content::open(&checkout.source(path))?;
+        let mut file = content::open(&checkout.upload_source(path))?;
         let mut next = || {
             let chunk = next_chunk(&mut file).map_err(with_path(path.as_ref()))?;
             meter.add(chunk.len(), "uploaded");
             Ok(chunk)
         };
-        stream(&mut next, &mut |frame| session.send(frame))?;
+        forward_stream(&mut next, &mut |frame| session.send(frame))?;
     }
     session.read_response::<()>()?;
     if is_shown || meter.has_reported() {
         reporter.step_done(
             &session.destination,
             began,
-            &format!("{PART}: upload {summary}"),
+            &format!("{PROBLEM_COMPONENT}: upload {summary}"),
         );
     }
     Ok(lacking)
@@ -103,7 +104,11 @@ fn send(
 
 /// Returns the host's file conflicts that neither this checkout's Git history nor the flags
 /// resolve.
-pub(super) fn conflicts(host: &Host, checkout: &Checkout, options: &UpOptions) -> Vec<Problem> {
+pub(super) fn unresolved_conflicts(
+    host: &Host,
+    checkout: &Checkout,
+    options: &UpOptions,
+) -> Vec<Problem> {
     let mut errors = Vec::new();
     for conflict in &host.report.conflicts {
         let is_settled = (conflict.is_of_other_sender && options.replace_secrets)
@@ -111,14 +116,14 @@ pub(super) fn conflicts(host: &Host, checkout: &Checkout, options: &UpOptions) -
         errors.extend((!is_settled).then(|| conflict.problem.clone()));
     }
     let was_deleted = |file: &&HostFile| {
-        file.sender == checkout.sender() && !checkout.root.join(&file.path).exists()
+        file.sender == checkout.sender_id() && !checkout.root.join(&file.path).exists()
     };
     for HostFile { path, .. } in host.report.own_files.iter().filter(was_deleted) {
         let what = format!(
             "{path} was deleted from your checkout, but stays in use on the host, which may have \
              the only copy"
         );
-        let problem = Problem::warning(PART, what);
+        let problem = Problem::warning(PROBLEM_COMPONENT, what);
         errors.push(problem.fix("to stop using it, deploy an empty file with that name"));
     }
     errors
@@ -141,7 +146,7 @@ pub(super) fn incomplete_submodules(
             || hosts.iter().all(|host| host.received.contains(gap))
     };
     let problem = Problem::failed(
-        PART,
+        PROBLEM_COMPONENT,
         format!("the content of {} cannot be uploaded", format_list(&gaps)),
     )
     .because("a submodule is incomplete, or an embedded repository is no submodule")
@@ -183,12 +188,16 @@ pub(super) fn print_untracked_changes(hosts: &Hosts, checkout: &Checkout, manife
             &variables::reused_variables(host, &manifest.environment, &checkout.references),
             usize::MAX,
         );
-        print("files to delete", &host.report.deletions, DELETIONS_MAX);
+        print(
+            "files to delete",
+            &host.report.deletions,
+            LISTED_DELETIONS_MAX,
+        );
         let kept = host
             .report
             .own_files
             .iter()
-            .filter(|file| !file.sender.is_empty() && file.sender != checkout.sender());
+            .filter(|file| !file.sender.is_empty() && file.sender != checkout.sender_id());
         let kept = Vec::from_iter(kept.map(|file| format!("{} from {}", file.path, file.sender)));
         print(
             "files from other checkouts that stay in use",

@@ -14,7 +14,7 @@ use crate::{
     transport::{Session, ssh::Printer},
 };
 
-pub const NOTHING_CHANGED: &str = "nothing was changed";
+pub const NOTHING_CHANGED_MESSAGE: &str = "nothing was changed";
 
 /// Callbacks through which the client prints a run's output.
 #[derive(Debug, Clone, Copy)]
@@ -94,7 +94,7 @@ impl Hosts {
             reporter,
         };
         if checkout.settings.hosts.is_empty() || checkout.references.name.is_empty() {
-            hosts.report_problems(NOTHING_CHANGED)?;
+            hosts.report_problems(NOTHING_CHANGED_MESSAGE)?;
         }
         let mut listed = checkout.settings.hosts.clone();
         for word in skip {
@@ -114,13 +114,15 @@ impl Hosts {
                         has_banner: session.has_banner,
                         ..Host::default()
                     });
-                    hosts.interruption.add(session.connection.input());
+                    hosts
+                        .interruption
+                        .add_host_input(session.connection.input_closer());
                     hosts.sessions.push(session);
                 }
                 Err(error) => hosts.problems.push(*error.problem),
             }
         }
-        hosts.collect(&|_| true, &mut |host, answer| host.description = answer);
+        hosts.collect_responses(&|_| true, &mut |host, answer| host.description = answer);
         let directory =
             |host: &Host| (host.destination.clone(), host.description.directory.clone());
         hosts.directories = hosts.facts.iter().map(directory).collect();
@@ -144,7 +146,7 @@ impl Hosts {
         keep: &mut dyn FnMut(&mut Host, T),
     ) {
         self.request_some(selected, request);
-        self.collect(selected, keep);
+        self.collect_responses(selected, keep);
     }
 
     pub(super) fn request_some(
@@ -159,7 +161,7 @@ impl Hosts {
         }
     }
 
-    pub(super) fn collect<T: DeserializeOwned>(
+    pub(super) fn collect_responses<T: DeserializeOwned>(
         &mut self,
         answers: &dyn Fn(&Host) -> bool,
         keep: &mut dyn FnMut(&mut Host, T),
@@ -174,17 +176,17 @@ impl Hosts {
                 Ok(())
             })
             .collect();
-        self.drop_failed(outcomes);
+        self.drop_failed_hosts(outcomes);
     }
 
     /// Acquires the project's lock on each host. All runs lock in the order of host names, which
     /// prevents deadlocks.
-    pub(super) fn lock(&mut self) -> Result<(), Error> {
+    pub(super) fn acquire_locks(&mut self) -> Result<(), Error> {
         let name_conflicts = membership::name_conflicts(&self.facts);
         if !name_conflicts.is_empty() {
             // A machine that is listed twice would wait for its own lock.
             self.problems.extend(name_conflicts);
-            return self.report_problems(NOTHING_CHANGED);
+            return self.report_problems(NOTHING_CHANGED_MESSAGE);
         }
         let mut order: Vec<_> = self.facts.iter().zip(&mut self.sessions).collect();
         order.sort_by_key(|(host, _)| &host.description.name);
@@ -192,11 +194,11 @@ impl Hosts {
             session.call::<bool>(&Request::Lock).map_err(with_host)?;
         }
         // Even without a wait, another run may have finished since the login.
-        self.describe();
+        self.refresh_descriptions();
         Ok(())
     }
 
-    pub(super) fn drop_failed(&mut self, outcomes: Vec<Result<(), Error>>) {
+    pub(super) fn drop_failed_hosts(&mut self, outcomes: Vec<Result<(), Error>>) {
         let mut position = 0;
         for outcome in outcomes {
             if let Err(error) = outcome {
@@ -209,7 +211,7 @@ impl Hosts {
         }
     }
 
-    pub fn describe(&mut self) {
+    pub fn refresh_descriptions(&mut self) {
         self.ask_all(&|_| Request::Describe, &mut |host, description| {
             host.description = description;
         });

@@ -23,16 +23,16 @@ struct State {
 }
 
 impl Interruption {
-    pub(super) fn add(&self, input: Arc<dyn InputCloser>) {
+    pub(super) fn add_host_input(&self, input: Arc<dyn InputCloser>) {
         lock(&self.0).inputs.push(input);
     }
 
     pub(super) fn set_step(&self, step: Option<&RunStep>, hosts: &[Host]) {
-        lock(&self.0).effect = step.and_then(|step| effect(step, hosts));
+        lock(&self.0).effect = step.and_then(|step| interruption_effect(step, hosts));
     }
 
     /// Says what [`Interruption::request`] does to the present step.
-    pub fn effect(&self) -> String {
+    pub fn describe_effect(&self) -> String {
         let effect = lock(&self.0).effect.clone();
         effect.unwrap_or_else(|| "stopping, with nothing to roll back".to_owned())
     }
@@ -50,7 +50,7 @@ impl Interruption {
     }
 }
 
-fn effect(step: &RunStep, hosts: &[Host]) -> Option<String> {
+fn interruption_effect(step: &RunStep, hosts: &[Host]) -> Option<String> {
     match step {
         RunStep::Copy(_) => None,
         RunStep::Move(planned) => Some(format!(
@@ -63,7 +63,7 @@ fn effect(step: &RunStep, hosts: &[Host]) -> Option<String> {
                 .iter()
                 .find(|(_, stage)| stage.kind == StageKind::Release)?;
             let (host, services) = (&hosts[*host], format_list(&stage.subjects));
-            Some(match host.action(stage.subjects.first()?) {
+            Some(match host.action_for(stage.subjects.first()?) {
                 Some(Action::Run) | None => format!(
                     "stopping, but {services} keeps running on {}",
                     host.destination

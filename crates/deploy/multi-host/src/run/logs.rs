@@ -37,7 +37,7 @@ pub fn follow(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
             },
         );
     }
-    hosts.collect(&|host| !is_recent(host), &mut |_, ()| {});
+    hosts.collect_responses(&|host| !is_recent(host), &mut |_, ()| {});
 }
 
 fn compose_logs_request(

@@ -6,8 +6,8 @@ use super::hosts::Reporter;
 use crate::plan::moves::format_size;
 
 /// Interval between progress lines when the output is not a terminal.
-const PIPE_INTERVAL: Duration = Duration::from_secs(5);
-const TERMINAL_INTERVAL: Duration = Duration::from_millis(250);
+const PIPE_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct ProgressMeter<'a> {
     reporter: Reporter,
@@ -41,9 +41,9 @@ impl<'a> ProgressMeter<'a> {
     pub(super) fn add(&mut self, bytes: usize, verb: &str) {
         self.done += bytes as u64;
         let interval = if self.reporter.is_live {
-            TERMINAL_INTERVAL
+            TERMINAL_PROGRESS_INTERVAL
         } else {
-            PIPE_INTERVAL
+            PIPE_PROGRESS_INTERVAL
         };
         if self.reported.unwrap_or(self.began).elapsed() < interval {
             return;

@@ -13,25 +13,28 @@ use crate::{
     plan::{
         Move, UpOptions,
         inputs::InputCopy,
-        moves::{Location, Storage, Transfer, format_size},
+        moves::{MountLocation, Storage, Transfer, format_size},
         rollback::FailedRun,
     },
-    transport::{Session, frames::stream},
+    transport::{Session, frames::forward_stream},
 };
 
 impl Storage for Vec<Session> {
-    fn measure(&mut self, Location { host, mount }: Location<'_>) -> Result<DiskUsage, Error> {
+    fn measure(
+        &mut self,
+        MountLocation { host, mount }: MountLocation<'_>,
+    ) -> Result<DiskUsage, Error> {
         self[host].call(&Request::Measure(mount.clone()))
     }
 
-    fn digest(&mut self, Location { host, mount }: Location<'_>) -> Option<MountDigest> {
+    fn digest(&mut self, MountLocation { host, mount }: MountLocation<'_>) -> Option<MountDigest> {
         if self[host].revision < ProtocolRevision::V0_8 {
             return None;
         }
         self[host].call(&Request::Digest(mount.clone())).ok()
     }
 
-    fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool> {
+    fn is_shared(&mut self, source: MountLocation<'_>, target: MountLocation<'_>) -> Option<bool> {
         let [from, to] = self.get_disjoint_mut([source.host, target.host]).ok()?;
         if from.revision.min(to.revision) < ProtocolRevision::V0_7 {
             return None;
@@ -63,7 +66,7 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
         from.call::<()>(&Request::Stop(planned.services.clone()))?;
         done("stop for the move");
         for transfer in &planned.transfers {
-            copy(from, to, transfer, hosts.reporter)?;
+            copy_between_hosts(from, to, transfer, hosts.reporter)?;
             done(&describe_copy(transfer, to));
         }
         from.call::<()>(&Request::MoveHome(home.clone()))?;
@@ -86,7 +89,7 @@ pub(super) fn copy_input(hosts: &mut Hosts, planned: &InputCopy) -> Result<(), E
         .get_disjoint_mut([planned.from, planned.to])
         .expect("a copy has two hosts");
     let (transfer, began) = (&planned.transfer, Instant::now());
-    let outcome = copy(from, to, transfer, hosts.reporter);
+    let outcome = copy_between_hosts(from, to, transfer, hosts.reporter);
     // Either host may be in the middle of a stream.
     outcome.inspect_err(|_| [&from, &to].iter().for_each(|session| session.close()))?;
     let action = format!(
@@ -107,7 +110,7 @@ fn describe_copy(Transfer { source, bytes, .. }: &Transfer, to: &Session) -> Str
     )
 }
 
-fn copy(
+fn copy_between_hosts(
     from: &mut Session,
     to: &mut Session,
     transfer: &Transfer,
@@ -124,10 +127,10 @@ fn copy(
         to.destination
     ));
     let mut next = || {
-        from.chunk()
+        from.read_chunk()
             .inspect(|chunk| meter.add(chunk.len(), "copied"))
     };
-    stream(&mut next, &mut |frame| to.send(frame))?;
+    forward_stream(&mut next, &mut |frame| to.send(frame))?;
     if meter.has_reported() {
         meter.print_status("verifying the copy");
     }
@@ -150,7 +153,7 @@ pub(super) fn roll_back(
 ) -> Vec<String> {
     let (mut sentences, mut reverted, mut to_recreate) = (Vec::new(), Vec::new(), Vec::new());
     for planned in run.unconfirmed_moves(&hosts.facts) {
-        match revert(hosts, planned) {
+        match revert_move(hosts, planned) {
             Ok(without_container) => {
                 reverted.push(planned);
                 to_recreate.extend(without_container);
@@ -175,7 +178,9 @@ pub(super) fn roll_back(
             .filter(|name| stage.services.contains(name))
             .cloned()
             .collect();
-        if let Err(error) = session.call::<()>(&Request::Release(options.request(stage.clone()))) {
+        if let Err(error) =
+            session.call::<()>(&Request::Release(options.stage_request(stage.clone())))
+        {
             (hosts.reporter.problems)(&[*error.problem]);
             still_down.extend(stage.subjects);
         }
@@ -200,7 +205,7 @@ pub(super) fn roll_back(
 
 /// Rolls back one move, and returns the services that need a new container on the old host. The
 /// error completes a sentence about the move.
-fn revert(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
+fn revert_move(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
     if !planned.is_reversible {
         return Err("was not rolled back".to_owned());
     }

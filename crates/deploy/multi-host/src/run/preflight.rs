@@ -11,7 +11,7 @@ use problem::{Error, Problem};
 use super::{
     comparison::{self, MountComparison},
     files,
-    hosts::{Hosts, NOTHING_CHANGED},
+    hosts::{Hosts, NOTHING_CHANGED_MESSAGE},
 };
 use crate::{
     messages::{ProtocolRevision, Request, compat},
@@ -20,7 +20,7 @@ use crate::{
         Host, JoinPlan, Move, RunStep, UpOptions, data,
         inputs::InputCopy,
         membership, placement, schedule, variables,
-        versions::{VersionInputs, Versions},
+        versions::{VersionComparison, VersionInputs},
     },
     project::{Checkout, NameSource},
 };
@@ -30,7 +30,7 @@ pub(super) struct PreflightResult {
     /// The checksum of the uploaded files.
     pub(super) checksum: String,
     pub(super) transfers: Transfers,
-    pub(super) versions: Versions,
+    pub(super) versions: VersionComparison,
     /// Warnings about files that builds will lack.
     pub(super) build_warnings: Vec<Problem>,
 }
@@ -46,7 +46,7 @@ impl Transfers {
     pub(super) fn schedule(self, hosts: &[Host], options: &UpOptions) -> Vec<RunStep> {
         let copies = self.copies.into_iter().map(RunStep::Copy);
         copies
-            .chain(schedule::steps(hosts, &self.moves, options))
+            .chain(schedule::schedule_steps(hosts, &self.moves, options))
             .collect()
     }
 }
@@ -61,7 +61,7 @@ pub(super) fn run_all(
     if settings.name.is_none() {
         hosts.problems.extend(name::conflict_with_shell(checkout));
     }
-    hosts.lock()?;
+    hosts.acquire_locks()?;
     let joining = membership::plan(&hosts.facts, &mut hosts.problems);
     for &host in joining.inviter.iter().chain(&joining.joiners) {
         let outcome = hosts.sessions[host].call::<()>(&Request::RequireRoot);
@@ -84,14 +84,14 @@ pub(super) fn run_all(
             .filter_map(|host| host.require_v0_7("`environment` in sidecar.yaml"));
         hosts.problems.extend(outdated);
     }
-    let manifest = checkout.manifest()?;
-    hosts.problems.extend(checkout.omissions(&manifest)?);
+    let manifest = checkout.build_manifest()?;
+    hosts.problems.extend(checkout.report_omissions(&manifest)?);
     files::send_to_all(hosts, checkout, &manifest);
     placement::assign_placements(&mut hosts.facts, settings, options);
     request_reports(hosts, options, ProtocolRevision::default());
     let versions = compare_versions(hosts, checkout, &manifest, options);
     let (facts, problems) = (&hosts.facts, &mut hosts.problems);
-    let wrong_names = placement::check_names(facts, settings, options);
+    let wrong_names = placement::check_service_names(facts, settings, options);
     problems.extend_from_slice(&wrong_names);
     problems.extend(placement::compare_files(facts));
     problems.extend(files::incomplete_submodules(facts, checkout, &manifest)?);
@@ -113,7 +113,7 @@ pub(super) fn run_all(
         }
     }
     for host in facts {
-        problems.extend(host.label_problems(&files::conflicts(host, checkout, options)));
+        problems.extend(host.label_problems(&files::unresolved_conflicts(host, checkout, options)));
     }
     problems.extend(placement::check_empty_starts(facts, options));
     let build_warnings = comparison::build_warnings(facts, checkout, &manifest, options);
@@ -127,9 +127,15 @@ pub(super) fn run_all(
     if !wrong_names.is_empty() {
         // Stop here, or the data checks would complain about a placement that the user did not
         // intend.
-        hosts.report_problems(NOTHING_CHANGED)?;
+        hosts.report_problems(NOTHING_CHANGED_MESSAGE)?;
     }
-    let transfers = check_data(hosts, project, options, failed_checks, NOTHING_CHANGED)?;
+    let transfers = check_data(
+        hosts,
+        project,
+        options,
+        failed_checks,
+        NOTHING_CHANGED_MESSAGE,
+    )?;
     files::print_untracked_changes(hosts, checkout, &manifest);
     Ok(PreflightResult {
         checksum: manifest.checksum(),
@@ -146,7 +152,7 @@ fn compare_versions(
     checkout: &Checkout,
     manifest: &Manifest,
     options: &UpOptions,
-) -> Versions {
+) -> VersionComparison {
     let image_variables = &checkout.references.image_variables;
     hosts.ask_some(
         &|host| host.description.revision >= ProtocolRevision::V0_8,
@@ -160,12 +166,12 @@ fn compare_versions(
         image_variables,
         is_behind: &|commit| git::is_behind(&checkout.root, commit),
     };
-    run.versions()
+    run.compare_with_past_deploys()
 }
 
 /// Checks again after a join: only now do the new members know the services and data of the
 /// cluster.
-pub(super) fn after_join(
+pub(super) fn recheck_after_join(
     hosts: &mut Hosts,
     project: &str,
     options: &UpOptions,
@@ -183,7 +189,7 @@ pub(super) fn after_join(
 /// Asks the hosts with at least this protocol revision to check their part of the deploy.
 fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRevision) {
     let request = |host: &Host| {
-        Request::Check(options.request(Stage {
+        Request::Check(options.stage_request(Stage {
             services: host.placement.clone(),
             subjects: options.services.clone(),
             ..Stage::default()
@@ -199,7 +205,7 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRev
             compat::upgrade_report(&mut host.report);
         }
         if host.description.revision < ProtocolRevision::V0_8 {
-            compat::reword_force(&mut host.report, options.advice());
+            compat::reword_force_hints(&mut host.report, options.fix_wording());
         }
     });
 }

@@ -23,7 +23,7 @@ use crate::{
         already_failing::AlreadyFailing,
         moves::{check_data_paths, image_warnings},
         rollback::FailedRun,
-        versions::Versions,
+        versions::VersionComparison,
     },
     project::Checkout,
 };
@@ -34,7 +34,7 @@ pub struct RunPlan {
     pub revision: ProjectRevision,
     pub joining: JoinPlan,
     pub steps: Vec<RunStep>,
-    pub versions: Versions,
+    pub versions: VersionComparison,
 }
 
 /// Runs the preflight checks and builds the images, without changing any container.
@@ -102,7 +102,7 @@ fn show_notes(hosts: &Hosts) {
     for note in BTreeSet::from_iter(works().flat_map(|work| &work.notes)) {
         show(note, &|work| work.notes.contains(note));
     }
-    for (reason, text) in StopFirst::summaries(works().flat_map(|work| &work.stops)) {
+    for (reason, text) in StopFirst::summarize_by_reason(works().flat_map(|work| &work.stops)) {
         show(&text, &|work| {
             work.stops.iter().any(|stop| stop.reason == reason)
         });
@@ -131,12 +131,12 @@ pub fn join(
         }
     }
     // Each host responds only once its restarted agent is ready.
-    hosts.describe();
+    hosts.refresh_descriptions();
     hosts.report_problems("no container was changed")?;
     if joining.joiners.is_empty() {
         return Ok(());
     }
-    let transfers = preflight::after_join(hosts, project, options)?;
+    let transfers = preflight::recheck_after_join(hosts, project, options)?;
     *steps = transfers.schedule(&hosts.facts, options);
     Ok(())
 }
@@ -154,9 +154,14 @@ pub fn run(
     }: &RunPlan,
     options: &UpOptions,
 ) -> Result<(), Error> {
-    verify::begin(hosts, revision)?;
-    let mut failing = AlreadyFailing::new(&verify::statuses_now(hosts)?, steps);
-    let deferred = run_steps(hosts, &failing.isolate(steps), &mut failing, options)?;
+    verify::record_desired_state(hosts, revision)?;
+    let mut failing = AlreadyFailing::new(&verify::fetch_statuses(hosts)?, steps);
+    let deferred = run_steps(
+        hosts,
+        &failing.isolate_failing_services(steps),
+        &mut failing,
+        options,
+    )?;
     if deferred.is_none() && options.services.is_empty() {
         finish(hosts, options)?;
     }
@@ -169,7 +174,7 @@ pub fn run(
         Err,
     );
     if let Err(error) = outcome {
-        let statuses = verify::statuses(&hosts.facts);
+        let statuses = verify::last_statuses(&hosts.facts);
         if error.exit == Exit::Unhealthy && failing.are_others_deployed(&statuses) {
             return Err(error.with_outcome("the other services were deployed"));
         }
@@ -190,10 +195,10 @@ fn run_steps(
 ) -> Result<Option<Error>, Error> {
     let mut deferred: Option<Error> = None;
     for (position, step) in steps.iter().enumerate() {
-        if failing.skips(step) {
+        if failing.should_skip(step) {
             continue;
         }
-        let checked = scope_before(step).map_or(Ok(()), |scope| {
+        let checked = verification_scope_before(step).map_or(Ok(()), |scope| {
             verify::wait_until_stable(hosts, scope, options)
         });
         let failed = checked.is_ok().then_some(step);
@@ -204,7 +209,10 @@ fn run_steps(
         if let Some(earlier) = deferred.take() {
             (hosts.reporter.problems)(&[*earlier.problem]);
         }
-        if failed.is_some() && error.exit == Exit::Unhealthy && failing.give_up(step) {
+        if failed.is_some()
+            && error.exit == Exit::Unhealthy
+            && failing.record_isolated_failure(step)
+        {
             deferred = Some(error);
             continue;
         }
@@ -218,7 +226,7 @@ fn run_steps(
 }
 
 /// Records the deploy on the hosts. It has already succeeded, so a failure here is only a warning.
-fn record_success(hosts: &mut Hosts, versions: &Versions, options: &UpOptions) {
+fn record_success(hosts: &mut Hosts, versions: &VersionComparison, options: &UpOptions) {
     let request = || Request::RecordSuccess {
         deploy: versions.this_deploy.clone(),
         is_complete: options.services.is_empty() && options.skip.is_empty(),
@@ -237,7 +245,7 @@ fn record_success(hosts: &mut Hosts, versions: &Versions, options: &UpOptions) {
 }
 
 /// Returns the services to verify before a step that may retire old containers.
-fn scope_before(step: &RunStep) -> Option<VerificationScope<'static>> {
+fn verification_scope_before(step: &RunStep) -> Option<VerificationScope<'static>> {
     match step {
         RunStep::Copy(_) => None,
         RunStep::Move(_) => Some(VerificationScope::Crashes),
@@ -255,9 +263,12 @@ fn run_step(hosts: &mut Hosts, step: &RunStep, options: &UpOptions) -> Result<()
         RunStep::Copy(planned) => moves::copy_input(hosts, planned).map_err(with_host),
         RunStep::Move(planned) => moves::run(hosts, planned).map_err(with_host),
         RunStep::Release(stages) => {
-            let requests = stages
-                .iter()
-                .map(|(host, stage)| (*host, Request::Release(options.request(stage.clone()))));
+            let requests = stages.iter().map(|(host, stage)| {
+                (
+                    *host,
+                    Request::Release(options.stage_request(stage.clone())),
+                )
+            });
             request_in_parallel(hosts, &requests.collect::<Vec<_>>())
         }
     };
@@ -267,7 +278,7 @@ fn run_step(hosts: &mut Hosts, step: &RunStep, options: &UpOptions) -> Result<()
 
 fn finish(hosts: &mut Hosts, options: &UpOptions) -> Result<(), Error> {
     let last = hosts.facts.iter().map(|host| {
-        Request::Finish(options.request(Stage {
+        Request::Finish(options.stage_request(Stage {
             services: host.placement.clone(),
             ..Stage::default()
         }))

@@ -18,7 +18,10 @@ use crate::{
 };
 
 /// Has each host record its desired state.
-pub(super) fn begin(hosts: &mut Hosts, revision: &ProjectRevision) -> Result<(), Error> {
+pub(super) fn record_desired_state(
+    hosts: &mut Hosts,
+    revision: &ProjectRevision,
+) -> Result<(), Error> {
     let request = Request::Begin {
         revision: revision.clone(),
         hosts: hosts
@@ -27,7 +30,7 @@ pub(super) fn begin(hosts: &mut Hosts, revision: &ProjectRevision) -> Result<(),
             .map(|host| host.description.name.clone())
             .collect(),
     };
-    ask(hosts, &request, |_, ()| {})
+    ask_supporting_hosts(hosts, &request, |_, ()| {})
 }
 
 /// Waits until the services in a scope work.
@@ -39,7 +42,7 @@ pub(super) fn wait_until_stable(
     let mut verification = Verification::new(scope, options.deploy.timeout);
     let (began, mut awaited) = (Instant::now(), None);
     loop {
-        let statuses = statuses_now(hosts)?;
+        let statuses = fetch_statuses(hosts)?;
         let Some(doubt) = verification.evaluate(&statuses, began.elapsed())? else {
             break;
         };
@@ -68,15 +71,15 @@ pub(super) fn wait_until_stable(
 /// their logs.
 pub fn explain_failure(hosts: &mut Hosts, error: &mut Error) {
     // Ignore errors: the summary covers the hosts that still respond.
-    let _ = compare(hosts);
-    for container in add_other_failures(error, &statuses(&hosts.facts)) {
+    let _ = refresh_statuses(hosts);
+    for container in add_other_failures(error, &last_statuses(&hosts.facts)) {
         show_log(hosts, &container);
     }
 }
 
 /// Prints the warnings of the last comparison, each after the log of its container.
 pub(super) fn show_warnings(hosts: &mut Hosts) {
-    for (warning, container) in verification::warnings(&statuses(&hosts.facts)) {
+    for (warning, container) in verification::restart_warnings(&last_statuses(&hosts.facts)) {
         show_log(hosts, &container);
         (hosts.reporter.problems)(&[warning]);
     }
@@ -95,32 +98,32 @@ fn show_log(hosts: &mut Hosts, container: &FailedContainer<'_>) {
 }
 
 /// Asks all hosts for a new comparison.
-pub(super) fn statuses_now(hosts: &mut Hosts) -> Result<Vec<ServiceStatus>, Error> {
-    compare(hosts)?;
-    Ok(statuses(&hosts.facts))
+pub(super) fn fetch_statuses(hosts: &mut Hosts) -> Result<Vec<ServiceStatus>, Error> {
+    refresh_statuses(hosts)?;
+    Ok(last_statuses(&hosts.facts))
 }
 
 /// The results of the last comparison.
-pub(super) fn statuses(hosts: &[Host]) -> Vec<ServiceStatus> {
+pub(super) fn last_statuses(hosts: &[Host]) -> Vec<ServiceStatus> {
     hosts
         .iter()
         .flat_map(|host| host.statuses.clone())
         .collect()
 }
 
-fn compare(hosts: &mut Hosts) -> Result<(), Error> {
+fn refresh_statuses(hosts: &mut Hosts) -> Result<(), Error> {
     hosts
         .facts
         .iter_mut()
         .for_each(|host| host.statuses.clear());
-    ask(hosts, &Request::Compare, |host, statuses| {
+    ask_supporting_hosts(hosts, &Request::Compare, |host, statuses| {
         host.statuses = statuses;
     })
 }
 
 /// Sends a request to all hosts that support it. Unlike [`Hosts::ask_all`], it keeps a host that
 /// fails, since the steps refer to hosts by index.
-fn ask<T: DeserializeOwned>(
+fn ask_supporting_hosts<T: DeserializeOwned>(
     hosts: &mut Hosts,
     request: &Request,
     keep: impl Fn(&mut Host, T),

@@ -12,7 +12,7 @@ use super::{
 };
 
 /// Stops the services, unless clients may have changed their data. Returns whether it did.
-pub(super) async fn abort(
+pub(super) async fn abort_move(
     machine: &SessionContext<impl MemberAgent>,
     deployment: &mut Deployment,
     received: &[ReceivedCopy],
@@ -63,9 +63,9 @@ async fn may_have_served(
     service: &str,
     container: &LocalContainer,
 ) -> Result<bool, Error> {
-    let was_healthy =
-        containers::has_real_check(container) && agent.was_healthy(service, &container.id).await?;
+    let was_healthy = containers::has_meaningful_health_check(container)
+        && agent.was_healthy(service, &container.id).await?;
     Ok(was_healthy
         || agent.was_called(service, &container.id).await?
-        || containers::serves_directly(container))
+        || containers::accepts_unproxied_connections(container))
 }

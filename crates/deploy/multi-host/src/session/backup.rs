@@ -39,7 +39,7 @@ impl<'a> Backup<'a> {
     }
 
     pub(super) fn plan(&self) -> io::Result<PlannedBackup> {
-        let is_on_same_disk = device(self.original) == self.path.parent().and_then(device);
+        let is_on_same_disk = device_id(self.original) == self.path.parent().and_then(device_id);
         Ok(PlannedBackup {
             path: self.path.display().to_string(),
             free_bytes: if is_on_same_disk {
@@ -51,8 +51,8 @@ impl<'a> Backup<'a> {
     }
 
     /// Returns the shell command to show to the login user.
-    pub(super) fn command(&self) -> String {
-        self.script(if env::var_os("SUDO_USER").is_some() {
+    pub(super) fn command_for_user(&self) -> String {
+        self.shell_script(if env::var_os("SUDO_USER").is_some() {
             "sudo "
         } else {
             ""
@@ -60,7 +60,9 @@ impl<'a> Backup<'a> {
     }
 
     pub(super) fn run(&self) -> io::Result<()> {
-        let output = Command::new("sh").args(["-c", &self.script("")]).output()?;
+        let output = Command::new("sh")
+            .args(["-c", &self.shell_script("")])
+            .output()?;
         if output.status.success() {
             return Ok(());
         }
@@ -72,12 +74,12 @@ impl<'a> Backup<'a> {
         )))
     }
 
-    fn script(&self, sudo: &str) -> String {
+    fn shell_script(&self, sudo: &str) -> String {
         let original = shell_quote(&self.original.to_string_lossy());
         let backup = shell_quote(&self.path.to_string_lossy());
         if !self.original.is_dir() {
             format!("{sudo}mv -n {original} {backup}")
-        } else if device(self.original) == self.original.parent().and_then(device) {
+        } else if device_id(self.original) == self.original.parent().and_then(device_id) {
             format!("{sudo}mv -T {original} {backup} && {sudo}mkdir {original}")
         } else {
             // A mount point cannot be renamed.
@@ -89,7 +91,7 @@ impl<'a> Backup<'a> {
     }
 }
 
-fn device(path: &Path) -> Option<u64> {
+fn device_id(path: &Path) -> Option<u64> {
     path.metadata().ok().map(|metadata| metadata.dev())
 }
 

@@ -13,7 +13,7 @@ use sys::subprocess::program_output::run_blocking;
 use crate::transport::Inbox;
 
 /// Runs `sidecar join`. The join line goes to stdin, where no other user can see it.
-pub(super) fn join(sidecar: &mut Command, line: &str, console: Console) -> io::Result<()> {
+pub(super) fn run_join(sidecar: &mut Command, line: &str, console: Console) -> io::Result<()> {
     let messages = run_blocking(sidecar.arg("join"), line)?.stderr;
     String::from_utf8_lossy(&messages)
         .trim()
@@ -23,13 +23,13 @@ pub(super) fn join(sidecar: &mut Command, line: &str, console: Console) -> io::R
 }
 
 /// Runs `sidecar invite`, and returns the join line.
-pub(super) fn invite(sidecar: &mut Command) -> io::Result<String> {
+pub(super) fn run_invite(sidecar: &mut Command) -> io::Result<String> {
     let line = run_blocking(sidecar.arg("invite"), "")?.stdout;
     Ok(String::from_utf8_lossy(&line).trim().to_owned())
 }
 
 /// Runs `docker compose logs`, which finds the containers by the project name alone.
-pub(super) async fn logs(
+pub(super) async fn run_compose_logs(
     project: &str,
     flags: &[String],
     services: &[String],
@@ -40,7 +40,7 @@ pub(super) async fn logs(
     }
     std::env::set_current_dir("/")?;
     let compose = Compose::find(Some(project), &[], &Environment::default(), Rc::default()).await?;
-    let args = compose.with(&[]).args;
+    let args = compose.command_with_files(&[]).args;
     let mut command = Command::new(&args[0]);
     command
         .args(&args[1..])
@@ -49,7 +49,7 @@ pub(super) async fn logs(
         .arg("--")
         .args(services);
     let child = command.stdin(Stdio::null()).stdout(io::stderr()).spawn()?;
-    inbox.supervise(&child);
+    inbox.terminate_on_close(&child);
     let status = inbox.wait(child)?;
     if !status.success() {
         return Err(Error::msg(format!(

@@ -63,7 +63,7 @@ pub(super) async fn start(
 
 /// Whether the agent's health check of this container proves anything. A worker counts as healthy
 /// as soon as it starts.
-pub(super) fn has_real_check(container: &LocalContainer) -> bool {
+pub(super) fn has_meaningful_health_check(container: &LocalContainer) -> bool {
     container.health != docker::HealthState::Unchecked
         || container
             .check_label
@@ -74,11 +74,11 @@ pub(super) fn has_real_check(container: &LocalContainer) -> bool {
 }
 
 /// Whether the container accepts connections that no proxy counts, as on a published port.
-pub(super) fn serves_directly(container: &LocalContainer) -> bool {
+pub(super) fn accepts_unproxied_connections(container: &LocalContainer) -> bool {
     let is_reachable =
         !container.published.is_empty() || container.is_direct || container.has_host_network;
     // A move runs as root, which sees the sockets of every running container.
-    let listens = engine::listeners(container)
+    let listens = engine::listening_sockets(container)
         .is_some_and(|sockets| sockets.iter().any(|socket| !socket.ip().is_loopback()));
     container.is_up() && is_reachable && listens
 }
@@ -87,7 +87,9 @@ pub(super) fn serves_directly(container: &LocalContainer) -> bool {
 fn moving_services<'a>(
     plan: &'a Plan<'_>,
 ) -> impl Iterator<Item = (&'a String, Option<&'a LocalContainer>)> {
-    let all = plan.names().map(|name| (name, plan.last_container(name)));
+    let all = plan
+        .service_names()
+        .map(|name| (name, plan.last_container(name)));
     all.filter(|(name, container)| plan.local.contains(name.as_str()) == container.is_none())
 }
 

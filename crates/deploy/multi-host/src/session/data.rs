@@ -51,7 +51,7 @@ impl ReceivedCopy {
     }
 }
 
-pub(super) fn measure(
+pub(super) fn measure_mount(
     deployment: &Deployment,
     mount: &DataMount,
     path: &Path,
@@ -68,9 +68,9 @@ pub(super) fn measure(
              it with :ro, or set `{name}: {{data: false}}` under `services` in sidecar.yaml"
         )));
     }
-    let mut extent = storage::measure(path)?;
-    let is_of_project =
-        relative_path(&root, path).is_some_and(|path| deployment.upload.has_only_project(&path));
+    let mut extent = storage::measure_disk_usage(path)?;
+    let is_of_project = relative_path(&root, path)
+        .is_some_and(|path| deployment.upload.has_only_project_files(&path));
     extent.is_of_project = extent.has_data && is_of_project;
     let mut left_by_move = directory.record.copy_state(&mount.source);
     left_by_move.take_if(|copy| fingerprint(path).ok().as_ref() != Some(&copy.fingerprint));
@@ -80,7 +80,7 @@ pub(super) fn measure(
         extent.free_bytes += extent.used_bytes;
     } else if let Some(last_write) = extent.last_write {
         let backup = Backup::new(mount, path, &deployment.home, last_write);
-        extent.backup_command = Some(backup.command());
+        extent.backup_command = Some(backup.command_for_user());
         if left_by_move.is_some() {
             extent.has_data = false;
             if extent.backup.insert(backup.plan()?).free_bytes.is_some() {
@@ -91,7 +91,7 @@ pub(super) fn measure(
     Ok(extent)
 }
 
-pub(super) async fn receive(
+pub(super) async fn receive_copy(
     machine: &SessionContext<impl MemberAgent>,
     deployment: &mut Deployment,
     mount: DataMount,
@@ -101,9 +101,9 @@ pub(super) async fn receive(
     // points.
     deployment.install()?;
     let docker = &machine.docker;
-    let mut path = path_of(docker, &mount).await?;
+    let mut path = mount_host_path(docker, &mount).await?;
     // Measure again, since builds and other stages have run since the preflight check.
-    let mut existing = measure(deployment, &mount, &path)?;
+    let mut existing = measure_mount(deployment, &mount, &path)?;
     if existing.backup.is_some()
         && let Some(last_write) = existing.last_write
     {
@@ -114,7 +114,7 @@ pub(super) async fn receive(
             mount.source,
             backup.path.display()
         ));
-        existing = storage::measure(&path)?;
+        existing = storage::measure_disk_usage(&path)?;
     }
     if existing.has_data {
         return Err(Error::msg(format!(
@@ -135,9 +135,9 @@ pub(super) async fn receive(
             .create_volume(&mount.source, &labels)
             .await
             .context(format!("cannot create the volume {}", mount.source))?;
-        path = path_of(docker, &mount).await?;
+        path = mount_host_path(docker, &mount).await?;
     }
-    let outcome = storage::receive(&path, inbox);
+    let outcome = storage::receive_archive(&path, inbox);
     let recorded = record_unused_copy(deployment, &mount, &path);
     Ok(ReceivedCopy {
         mount,
@@ -178,7 +178,10 @@ fn record_copy(deployment: &mut Deployment, mount: &DataMount, state: CopyState)
 
 /// Returns the host path of a mount. For a volume that does not exist yet, returns a path on the
 /// disk where it would be created.
-pub(super) async fn path_of(docker: &DockerClient, mount: &DataMount) -> io::Result<PathBuf> {
+pub(super) async fn mount_host_path(
+    docker: &DockerClient,
+    mount: &DataMount,
+) -> io::Result<PathBuf> {
     let name = &mount.source;
     if !mount.is_volume() {
         let path = Path::new(name);

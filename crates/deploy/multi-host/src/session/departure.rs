@@ -103,7 +103,7 @@ impl Departures {
 
     /// Makes this host the home again, and waits until the old containers serve traffic. Returns
     /// the services whose containers are gone.
-    pub(super) async fn revert(
+    pub(super) async fn revert_move(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
         hostname: &str,
@@ -129,7 +129,7 @@ impl Departures {
         containers::start(&machine.docker, &old).await?;
         // The agent does not know the containers of plain Compose.
         for LocalContainer { id, name, .. } in old.iter().filter(|container| container.has_labels) {
-            let waited = agent.wait(id, RESTART_TIMEOUT).await?;
+            let waited = agent.wait_until_routed(id, RESTART_TIMEOUT).await?;
             if !matches!(
                 waited.outcome,
                 WaitOutcome::Confirmed | WaitOutcome::Unconfirmed
@@ -144,7 +144,7 @@ impl Departures {
 
     /// At the end of a session, restarts the stopped services whose data was not handed over to
     /// another host.
-    pub(super) async fn resume(
+    pub(super) async fn restart_unmoved_services(
         self,
         machine: &SessionContext<impl MemberAgent>,
     ) -> Result<(), Error> {

@@ -13,8 +13,8 @@ use compose::{
     deploy::{lock, logs},
     files::{
         DeployPhase, Manifest, ProjectDirectory, ScratchDirectory, Upload,
-        content::{make_private_directory, quick_id},
-        scratch::VIEW,
+        content::{make_private_directory, quick_content_id},
+        scratch::VIEW_SUBDIRECTORY,
     },
     options::StageKind,
 };
@@ -27,7 +27,7 @@ use super::{
     history,
     machine::{MemberAgent, SessionContext},
     observation::HostSnapshot,
-    preflight::Prepared,
+    preflight::PrepareResponse,
 };
 use crate::{
     messages::{
@@ -99,12 +99,12 @@ impl Deployment {
             .collect();
         Frame::from_message(&paths).write(&mut io::stdout())?;
         for entry in lacking {
-            upload.accept(entry, &mut inbox.stream())?;
+            upload.receive_file(entry, &mut inbox.stream_reader())?;
         }
-        let view = upload.view()?;
+        let view = upload.build_view()?;
         upload
             .scratch
-            .view(&upload.directory.root.join(&opening.base))?;
+            .mirror_directory(&upload.directory.root.join(&opening.base))?;
         Ok(Self {
             check: None,
             home: opening.home.clone().into(),
@@ -124,7 +124,7 @@ impl Deployment {
         })
     }
 
-    pub(super) async fn check(
+    pub(super) async fn run_preflight(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
         request: StageRequest,
@@ -134,14 +134,14 @@ impl Deployment {
         self.is_settled = false;
         self.observation = HostSnapshot::take(machine).await;
         self.upload.commit.clone_from(&request.commit);
-        let question = self.part_request(machine, request);
+        let question = self.child_request(machine, request);
         let child = self.check.insert(spawn_deploy_child(
             &self.view,
             Some(&self.upload.scratch.path),
         )?);
-        inbox.supervise(child);
+        inbox.terminate_on_close(child);
         let mut report: HostReport = query_child(child, &question)?
-            .message()
+            .into_message()
             .map_err(|error| self.strip_scratch_paths(error))?;
         let chosen: Vec<_> = report
             .services
@@ -160,7 +160,7 @@ impl Deployment {
             .mounts
             .retain(|mount| chosen.contains(&&*mount.service));
         let sent = &self.upload.directory.record.manifest;
-        report.stored_variables = self.upload.directory.record.variables().digests();
+        report.stored_variables = self.upload.directory.record.variables().value_hashes();
         let sender = |path| sent.entry(path)?.sender.clone();
         report.own_files = self
             .upload
@@ -175,7 +175,7 @@ impl Deployment {
         Ok(report)
     }
 
-    pub(super) fn prepare(&mut self, inbox: &Inbox) -> Result<HostWork, Error> {
+    pub(super) fn prepare_images(&mut self, inbox: &Inbox) -> Result<HostWork, Error> {
         if self.services.iter().any(|service| service.is_built) {
             self.upload.copy_existing_files()?;
         }
@@ -184,7 +184,7 @@ impl Deployment {
         })?;
         let answer = query_child(&mut child, &Frame::from_message(&Request::Prepare));
         inbox.wait(child)?;
-        let Prepared {
+        let PrepareResponse {
             work,
             goal,
             secrets,
@@ -192,7 +192,7 @@ impl Deployment {
             outdated,
             is_settled,
         } = answer?
-            .message()
+            .into_message()
             .map_err(|error| self.strip_scratch_paths(error))?;
         self.is_override_outdated = work.is_override_outdated;
         self.goal = Some(goal);
@@ -203,7 +203,7 @@ impl Deployment {
         Ok(work)
     }
 
-    fn part_request(
+    fn child_request(
         &self,
         machine: &SessionContext<impl MemberAgent>,
         request: StageRequest,
@@ -261,12 +261,12 @@ impl Deployment {
         self.begin(machine, revision, Vec::new()).await;
     }
 
-    pub(super) async fn last_lines(
+    pub(super) async fn last_log_lines(
         &self,
         machine: &SessionContext<impl MemberAgent>,
         id: &str,
     ) -> Vec<String> {
-        logs::redacted(logs::last_lines(&machine.docker, id).await, &self.secrets)
+        logs::redact_secrets(logs::last_lines(&machine.docker, id).await, &self.secrets)
     }
 
     /// A service as the preflight checks have reported it.
@@ -277,16 +277,19 @@ impl Deployment {
 
     /// Returns the content ID that each path will have after the upload. Relative paths start at
     /// the project directory.
-    pub(super) fn identify(&self, paths: &[PathBuf]) -> Vec<Option<String>> {
+    pub(super) fn content_ids(&self, paths: &[PathBuf]) -> Vec<Option<String>> {
         let root = &self.upload.directory.root;
         let next = |path: &PathBuf| self.view.join(path.strip_prefix(root).unwrap_or(path));
-        paths.iter().map(|path| quick_id(&next(path))).collect()
+        paths
+            .iter()
+            .map(|path| quick_content_id(&next(path)))
+            .collect()
     }
 
     /// Removes the scratch directory's prefix from an error, so that it shows the paths that the
     /// user knows.
     fn strip_scratch_paths(&self, mut error: Error) -> Error {
-        let view = self.upload.scratch.path.join(VIEW);
+        let view = self.upload.scratch.path.join(VIEW_SUBDIRECTORY);
         error.problem.cause = error.problem.cause.replace(&*view.to_string_lossy(), "");
         if error.problem.cause.contains("no such file") {
             return error.fix("add the missing file to your checkout, or create it on the host");
@@ -307,7 +310,7 @@ impl Deployment {
         ProjectDirectory::open(&self.upload.directory.root)
     }
 
-    pub(super) async fn release(
+    pub(super) async fn run_stage(
         &mut self,
         machine: &SessionContext<impl MemberAgent>,
         mut request: StageRequest,
@@ -315,7 +318,7 @@ impl Deployment {
     ) -> Result<(), Error> {
         self.begin_for_legacy_client(machine, &request).await;
         let directory = self.install()?;
-        if request.stage.kind == StageKind::Remove && self.is_still_settled(machine).await {
+        if request.stage.kind == StageKind::Remove && self.still_has_nothing_to_do(machine).await {
             return Ok(());
         }
         self.is_settled = false;
@@ -324,17 +327,17 @@ impl Deployment {
         request.stage.outdated.clone_from(&outdated);
         request.stage.is_tracked = self.is_tracked;
         let mut child = spawn_deploy_child(&directory.root, None)?;
-        inbox.supervise(&child);
-        let answer = query_child(&mut child, &self.part_request(machine, request));
+        inbox.terminate_on_close(&child);
+        let answer = query_child(&mut child, &self.child_request(machine, request));
         inbox.wait(child)?;
-        self.answers = answer?.message()?;
+        self.answers = answer?.into_message()?;
         self.outdated = outdated;
         Ok(())
     }
 
     /// Whether the last stage would neither remove a service nor update a stand-in or the override
     /// file.
-    async fn is_still_settled(&self, machine: &SessionContext<impl MemberAgent>) -> bool {
+    async fn still_has_nothing_to_do(&self, machine: &SessionContext<impl MemberAgent>) -> bool {
         self.is_settled
             && self.observation.is_some()
             && self.observation == HostSnapshot::take(machine).await
@@ -351,7 +354,7 @@ impl Deployment {
         if self.upload.needs_install() || self.is_override_outdated {
             let mut last = request.clone();
             last.stage.kind = StageKind::Remove;
-            self.release(machine, last, inbox).await?;
+            self.run_stage(machine, last, inbox).await?;
         }
         self.install()?.apply_phase(DeployPhase::Success, None)?;
         if !self.is_history_requested {
@@ -371,7 +374,7 @@ impl Deployment {
     }
 
     /// Tells the agent that the deploy has passed its last check.
-    pub(super) async fn note_success(
+    pub(super) async fn report_success(
         &self,
         machine: &SessionContext<impl MemberAgent>,
         covers_all_hosts: bool,

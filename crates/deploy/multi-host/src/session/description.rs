@@ -8,11 +8,11 @@ use std::{
 
 use compose::{
     engine::{self, PlacementStore, project_label},
-    files::{Manifest, ParentDirectory, git, names::MAIN_NAMES},
+    files::{Manifest, ParentDirectory, git, names::DEFAULT_COMPOSE_FILE_NAMES},
 };
 use discovery::docker::{
-    compose::{PROJECT, SERVICE, WORKING_DIRECTORY},
-    project::{ACCEPTED_COPY, DATA, NAME, STAND_IN},
+    compose::{PROJECT_LABEL, SERVICE_LABEL, WORKING_DIRECTORY_LABEL},
+    project::{DATA_LABEL, DATA_LABEL_COPY_VALUE, SERVICE_NAME_LABEL, STAND_IN_LABEL},
 };
 use docker::{DockerClient, Filter};
 use problem::{Error, Exit, Problem};
@@ -23,15 +23,15 @@ use crate::messages::{Container, HostDescription, ProtocolRevision, SessionOptio
 /// The directory in the user's home for projects that do not already run elsewhere on the host.
 pub(super) const PROJECTS_DIRECTORY: &str = "sidecar-projects";
 
-pub(super) async fn describe(
+pub(super) async fn describe_host(
     machine: &SessionContext<impl MemberAgent>,
 ) -> Result<HostDescription, Error> {
     let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
-    let mut listed = engine::list_all(docker).await?;
+    let mut listed = engine::list_all_containers(docker).await?;
 
     let programs = listed
         .iter()
-        .filter(|container| container.label(STAND_IN).is_none());
+        .filter(|container| container.label(STAND_IN_LABEL).is_none());
     let mut host = HostDescription {
         revision: ProtocolRevision::CURRENT,
         containers: programs
@@ -44,7 +44,7 @@ pub(super) async fn describe(
     if !opening.writes_files {
         return Ok(host);
     }
-    listed.retain(|container| container.label(PROJECT) == Some(&opening.project));
+    listed.retain(|container| container.label(PROJECT_LABEL) == Some(&opening.project));
     let store = PlacementStore::open(docker, &opening.project).await?;
     let placement = store.placement()?;
     let running = host
@@ -66,11 +66,11 @@ pub(super) async fn describe(
         .and_then(|placement| placement.directory.as_deref());
     host.directory = project_directory(
         opening,
-        of_placement.or_else(|| newest?.label(WORKING_DIRECTORY)),
+        of_placement.or_else(|| newest?.label(WORKING_DIRECTORY_LABEL)),
     )?
     .display()
     .to_string();
-    match agent.describe(&mut host).await {
+    match agent.describe_membership(&mut host).await {
         Err(error) if opening.is_agent_optional && error.exit == Exit::Unreachable => {
             host.name = sys::hostname();
         }
@@ -82,17 +82,17 @@ pub(super) async fn describe(
 /// Summarises a container for the laptop. `all` may include an ingress that publishes its ports.
 fn summarize_container(container: &docker::Container, all: &[docker::Container]) -> Container {
     let label = |name| container.label(name).unwrap_or_default().to_owned();
-    let qualified = format!("{}/{}", label(PROJECT), label(SERVICE));
-    let publishers = all
-        .iter()
-        .filter(|other| other.id == container.id || other.label(STAND_IN) == Some(&qualified));
+    let qualified = format!("{}/{}", label(PROJECT_LABEL), label(SERVICE_LABEL));
+    let publishers = all.iter().filter(|other| {
+        other.id == container.id || other.label(STAND_IN_LABEL) == Some(&qualified)
+    });
     let mut ports = Vec::new();
     for port in publishers.flat_map(docker::Container::ports) {
         ports.extend(format_port_binding(port).filter(|text| !ports.contains(text)));
     }
     Container {
-        project: label(PROJECT),
-        service: label(SERVICE),
+        project: label(PROJECT_LABEL),
+        service: label(SERVICE_LABEL),
         name: container.display_name().to_owned(),
         image: if container.has_image_id() {
             docker::short_id(container.image().trim_start_matches("sha256:"))
@@ -155,7 +155,7 @@ fn unused_directory(opening: &SessionOptions) -> Option<String> {
     let parents = [&opening.home, "/srv", "/opt", "/var/www"].into_iter();
     let mut candidates = parents.map(|parent| Path::new(parent).join(&opening.project));
     let found = candidates.find(|directory| {
-        MAIN_NAMES
+        DEFAULT_COMPOSE_FILE_NAMES
             .iter()
             .any(|name| directory.join(&opening.base).join(name).is_file())
     })?;
@@ -170,7 +170,7 @@ pub(super) fn default_directory(opening: &SessionOptions) -> PathBuf {
 
 /// Fails if the files would go into a parent of the project's directory that may hold other
 /// projects.
-pub(super) async fn check_root(
+pub(super) async fn check_project_root(
     opening: &SessionOptions,
     host: &HostDescription,
     manifest: &Manifest,
@@ -180,14 +180,14 @@ pub(super) async fn check_root(
     if opening.base.is_empty() || root == default_directory(opening) {
         return Ok(());
     }
-    let mut containers = engine::list_all(docker).await?;
-    containers.retain(|container| container.label(PROJECT) == Some(&opening.project));
+    let mut containers = engine::list_all_containers(docker).await?;
+    containers.retain(|container| container.label(PROJECT_LABEL) == Some(&opening.project));
     let mounts = containers.iter().flat_map(docker::Container::mounts);
     let parent = ParentDirectory {
         root,
         base: &opening.base,
         // The host may have a clone, but no Git that can read it.
-        is_tracked: git::tracked_at(root, &opening.base)
+        is_tracked: git::tracked_files_at(root, &opening.base)
             .map_or_else(|| root.join(".git").exists(), |files| !files.is_empty()),
         mounts: mounts.map(|mount| mount.source.into()).collect(),
     };
@@ -206,11 +206,11 @@ async fn mark_outdated_copies(
         let container = listed
             .iter()
             .find(|container| container.display_name() == name)?;
-        let has_data = container.label(DATA).map_or_else(
+        let has_data = container.label(DATA_LABEL).map_or_else(
             || container.has_data_volume(),
-            |label| label != ACCEPTED_COPY && discovery::parse_bool(label) == Some(true),
+            |label| label != DATA_LABEL_COPY_VALUE && discovery::parse_bool(label) == Some(true),
         );
-        let home = homes.for_service(container.label(NAME)?)?;
+        let home = homes.for_service(container.label(SERVICE_NAME_LABEL)?)?;
         (has_data && home.host != own).then(|| home.host.clone())
     };
     for container in containers {

@@ -8,7 +8,7 @@ use compose::{
         Upload,
         content::{self, add_to_hash},
         relative_path,
-        tree::{files, may_be_data},
+        tree::{may_be_data, walk_files},
     },
     project::contents::resolve_symlinks,
 };
@@ -18,9 +18,9 @@ use ring::digest::{Context, SHA256};
 use crate::messages::MountDigest;
 
 /// Maximum number of files that are listed.
-const FILES_MAX: usize = 200_000;
+const DIGEST_FILES_MAX: usize = 200_000;
 /// Maximum total size of the files whose contents are compared.
-const READ_BYTES_MAX: u64 = 1 << 30;
+const DIGEST_CONTENT_BYTES_MAX: u64 = 1 << 30;
 
 /// Checksums the files at `path`, except those from the checkout, which the deploy makes equal
 /// anyway.
@@ -29,15 +29,16 @@ pub(super) fn compute(path: &Path, upload: &Upload) -> io::Result<MountDigest> {
     let project = resolve_symlinks(&upload.directory.root);
     let is_wanted = |file: &Path| {
         may_be_data(file)
-            && !relative_path(&project, file).is_some_and(|name| upload.manages(&name))
+            && !relative_path(&project, file)
+                .is_some_and(|name| upload.is_managed_by_checkout(&name))
     };
     let mut listing = Context::new(&SHA256);
     let mut contents = Context::new(&SHA256);
     let mut bytes = 0;
-    for (number, file) in files(&root, is_wanted).enumerate() {
-        if number == FILES_MAX {
+    for (number, file) in walk_files(&root, is_wanted).enumerate() {
+        if number == DIGEST_FILES_MAX {
             return Err(io::Error::other(format!(
-                "{} has more than {FILES_MAX} files",
+                "{} has more than {DIGEST_FILES_MAX} files",
                 path.display()
             )));
         }
@@ -53,13 +54,13 @@ pub(super) fn compute(path: &Path, upload: &Upload) -> io::Result<MountDigest> {
         );
         listing.update(format!("\0{}\0", metadata.len()).as_bytes());
         bytes += metadata.len();
-        if bytes <= READ_BYTES_MAX {
+        if bytes <= DIGEST_CONTENT_BYTES_MAX {
             add_to_hash(&mut contents, content::open(&file)?)?;
         }
     }
     let text = |hash: Context| HEXLOWER.encode(hash.finish().as_ref());
     Ok(MountDigest {
         listing: text(listing),
-        contents: (bytes <= READ_BYTES_MAX).then(|| text(contents)),
+        contents: (bytes <= DIGEST_CONTENT_BYTES_MAX).then(|| text(contents)),
     })
 }

@@ -15,7 +15,7 @@ use compose::{
     rules::teardown::{VolumeDeclaration, VolumeDeclarations, VolumeName},
 };
 use deploy_state::DeployEvent;
-use discovery::docker::compose::PROJECT;
+use discovery::docker::compose::PROJECT_LABEL;
 use docker::DockerClient;
 use problem::{Error, Problem};
 
@@ -26,17 +26,17 @@ use super::{
 };
 use crate::{
     messages::{HostDescription, SessionOptions, Teardown},
-    project::{References, Settings},
+    project::{ComposeReferences, Settings},
 };
 
-pub(super) struct Down {
+pub(super) struct HostTeardown {
     pub(super) removal: Removal,
     /// `None` if the deployed files are gone or unreadable.
     source: Option<ProjectSource>,
     removes_volumes: bool,
 }
 
-impl Down {
+impl HostTeardown {
     pub(super) async fn plan(
         machine: &SessionContext<impl MemberAgent>,
         host: &HostDescription,
@@ -161,7 +161,10 @@ impl Down {
         if let Some(ProjectSource { target, files, .. }) = &self.source
             && target.previous.is_some()
         {
-            target.replace_with(target.draft(&(placement.header() + "services: {}\n"), files)?)?;
+            target.replace_with(target.write_draft(
+                &(placement.override_file_header() + "services: {}\n"),
+                files,
+            )?)?;
         }
         let is_default =
             |directory: &String| Path::new(directory).starts_with(default_directory(opening));
@@ -169,7 +172,7 @@ impl Down {
         // Compose.
         let has_volume = remaining
             .iter()
-            .any(|volume| volume.label(PROJECT) == Some(&opening.project));
+            .any(|volume| volume.label(PROJECT_LABEL) == Some(&opening.project));
         if !has_volume
             && placement.services.is_empty()
             && placement.directory.as_ref().is_none_or(is_default)
@@ -213,7 +216,7 @@ fn deployed_volumes(
         settings.files = directory.record.manifest.files;
         settings.env_files = directory.record.manifest.env_files;
     }
-    let parsed = References::find(&root, &settings, &|_| true)
+    let parsed = ComposeReferences::find(&root, &settings, &|_| true)
         .ok()
         .map(|references| references.volumes);
     let Some(project) = project else {

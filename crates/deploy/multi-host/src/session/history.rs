@@ -29,7 +29,7 @@ pub(super) async fn load_image_history(
         if !history.commits.contains_key(name) && history.deploys.is_empty() {
             let statuses = machine
                 .agent
-                .compare(&machine.opening.project)
+                .compare_with_desired_state(&machine.opening.project)
                 .await
                 .unwrap_or_default();
             let commit = statuses
@@ -70,9 +70,9 @@ pub(super) fn record_success(
     }
     upload.store_variables(&mut directory.record);
     directory.record.compose_answers = answers.to_stored();
-    directory.record.history.add(deploy);
+    directory.record.history.add_deploy(deploy);
     if is_complete {
-        directory.record.history.forget_unlisted();
+        directory.record.history.forget_unlisted_variables();
     }
     directory.save()
 }

@@ -8,18 +8,18 @@ use std::{
 
 use catalog::Timestamp;
 use compose::{
-    engine::volumes::has_own_files,
+    engine::volumes::has_files_beyond_image,
     files::{
         self, ProjectDirectory,
-        content::{FileContent, HASHED_BYTES_MAX, quick_id},
+        content::{FileContent, HASHED_FILE_BYTES_MAX, quick_content_id},
         relative_path,
-        scratch::VIEW,
-        tree::{is_placeholder, sample},
+        scratch::VIEW_SUBDIRECTORY,
+        tree::{is_placeholder, sample_data_entries},
     },
     plan::Plan,
     project::{
         FileState, MountRole, MountSource, ServiceMount, contents::resolve_symlinks,
-        sections::unescaped,
+        sections::unescape_dollars,
     },
 };
 use docker::DockerClient;
@@ -27,9 +27,9 @@ use docker::DockerClient;
 use crate::messages::{Access, DataMount, HostFiles, MountInput};
 
 /// Maximum number of entries of a mount that are read.
-const ENTRIES_MAX: usize = 10_000;
+const SCANNED_ENTRIES_MAX: usize = 10_000;
 /// Maximum number of files in a mount that is still hashed.
-const HASHED_MAX: usize = 100;
+const HASHED_FILES_MAX: usize = 100;
 
 /// Inspects mounts, using the project directory both before and after the deploy.
 pub(super) struct MountInspector<'a> {
@@ -48,7 +48,7 @@ impl<'a> MountInspector<'a> {
         scratch: &Path,
         view: &'a ProjectDirectory,
     ) -> io::Result<Self> {
-        let view_prefix = scratch.join(VIEW);
+        let view_prefix = scratch.join(VIEW_SUBDIRECTORY);
         let installed = ProjectDirectory::open(&strip_view_prefix(&view_prefix, &view.root))?;
         Ok(Self {
             docker,
@@ -73,7 +73,7 @@ impl<'a> MountInspector<'a> {
         Some(SystemTime::UNIX_EPOCH + age)
     }
 
-    pub(super) async fn inputs(&self) -> Vec<MountInput> {
+    pub(super) async fn inspect_all(&self) -> Vec<MountInput> {
         let (plan, mut inputs) = (self.plan, Vec::new());
         for (name, service) in &plan.project.services {
             let is_in_use =
@@ -93,12 +93,12 @@ impl<'a> MountInspector<'a> {
             };
             for mount in service.volumes.iter().filter(|mount| {
                 !service.exposes_host(mount, &self.installed.root)
-                    && !plan.project.has_driver(mount)
+                    && !plan.project.has_volume_driver(mount)
             }) {
-                let mut input = new(&mount.target, self.access(name, mount));
+                let mut input = new(&mount.target, self.classify_access(name, mount));
                 match &mount.real_source {
                     Some(MountSource::Path(_)) => {
-                        let contents = plan.project.contents(mount);
+                        let contents = plan.project.mount_contents(mount);
                         input.is_written = contents.files == FileState::Data && contents.shows_use;
                         self.inspect_path(&mut input, &mount.source);
                     }
@@ -123,7 +123,7 @@ impl<'a> MountInspector<'a> {
         inputs
     }
 
-    fn access(&self, name: &str, mount: &ServiceMount) -> Access {
+    fn classify_access(&self, name: &str, mount: &ServiceMount) -> Access {
         let project = self.plan.project;
         let active = project
             .services
@@ -150,7 +150,7 @@ impl<'a> MountInspector<'a> {
         let container = self.plan.last_container(&input.mount.service);
         let image = container.map(|container| &*container.image_id);
         let has_files = !self.is_unfinished_copy(input)
-            && has_own_files(self.docker, volume, image, &input.mount.target).await;
+            && has_files_beyond_image(self.docker, volume, image, &input.mount.target).await;
         input.host_files = if has_files {
             HostFiles::Some(None)
         } else {
@@ -159,7 +159,7 @@ impl<'a> MountInspector<'a> {
     }
 
     fn inspect_path(&self, input: &mut MountInput, declared: &str) {
-        let path = strip_view_prefix(&self.view_prefix, Path::new(&unescaped(declared)));
+        let path = strip_view_prefix(&self.view_prefix, Path::new(&unescape_dollars(declared)));
         input.mount.source = path.display().to_string();
         input.project_path = relative_path(&self.installed.root, &path);
         let next = input
@@ -226,13 +226,13 @@ impl<'a> MountInspector<'a> {
                 .any(|name| self.is_from_checkout(&name, access == Access::Config && file == real))
         };
         let mut own = Vec::new();
-        for entry in sample(&real, ENTRIES_MAX) {
+        for entry in sample_data_entries(&real, SCANNED_ENTRIES_MAX) {
             match entry {
                 Ok((file, metadata))
                     if (metadata.is_file() || metadata.is_symlink())
                         && !is_from_checkout(&file) =>
                 {
-                    if metadata.len() > HASHED_BYTES_MAX {
+                    if metadata.len() > HASHED_FILE_BYTES_MAX {
                         return HostFiles::Some(None);
                     }
                     own.push(file);
@@ -242,7 +242,7 @@ impl<'a> MountInspector<'a> {
                 }
                 _ => {}
             }
-            if own.len() > HASHED_MAX {
+            if own.len() > HASHED_FILES_MAX {
                 return HostFiles::Some(None);
             }
         }
@@ -257,7 +257,7 @@ impl<'a> MountInspector<'a> {
         own.sort();
         let lines = own
             .iter()
-            .map(|file| Some(relative_path(&real, file)? + &quick_id(file)?));
+            .map(|file| Some(relative_path(&real, file)? + &quick_content_id(file)?));
         HostFiles::Some(
             lines
                 .collect::<Option<String>>()

@@ -15,8 +15,8 @@ use compose::{
     errors::Context as _,
 };
 use discovery::docker::{
-    compose::{PROJECT, SERVICE},
-    project::STAND_IN,
+    compose::{PROJECT_LABEL, SERVICE_LABEL},
+    project::STAND_IN_LABEL,
 };
 use docker::{Container, DockerClient, EventAction, EventStream};
 use jiff::Timestamp;
@@ -55,7 +55,7 @@ struct Follower {
 }
 
 /// Turns the lines of `docker logs --timestamps` into those of `docker compose logs`. Pure.
-struct Formatter {
+struct LogLineFormatter {
     prefix: String,
     shows_times: bool,
     /// The lines up to this time were printed before the container restarted.
@@ -78,9 +78,10 @@ impl LogFollowers {
             logs: BTreeMap::new(),
             restarted: BTreeSet::new(),
         };
-        followers.list(docker).await?;
+        followers.refresh_containers(docker).await?;
         for container in &followers.containers {
-            let follower = followers.follow(container, &followers.selection.start_flags(), None)?;
+            let follower =
+                followers.spawn_follower(container, &followers.selection.start_flags(), None)?;
             followers
                 .logs
                 .insert(container.id.clone(), LogState::Open(follower));
@@ -94,7 +95,7 @@ impl LogFollowers {
             if let EventAction::Started(id) = event.context("cannot watch the containers")?.action {
                 self.restarted.insert(id);
             }
-            self.list(docker).await?;
+            self.refresh_containers(docker).await?;
         }
         for log in self.logs.values_mut() {
             if let LogState::Open(follower) = log
@@ -103,7 +104,7 @@ impl LogFollowers {
                 *log = ended;
             }
         }
-        self.resume()?;
+        self.resume_restarted()?;
 
         if !self.logs.is_empty()
             && self
@@ -125,14 +126,14 @@ impl LogFollowers {
             || lock::has_rollout(&self.project))
     }
 
-    async fn list(&mut self, docker: &DockerClient) -> Result<(), Error> {
-        self.containers = engine::list_all(docker).await?;
+    async fn refresh_containers(&mut self, docker: &DockerClient) -> Result<(), Error> {
+        self.containers = engine::list_all_containers(docker).await?;
         self.containers.retain(|container| {
-            container.label(PROJECT) == Some(&self.project)
-                && container.label(STAND_IN).is_none()
+            container.label(PROJECT_LABEL) == Some(&self.project)
+                && container.label(STAND_IN_LABEL).is_none()
                 && self
                     .selection
-                    .includes(container.label(SERVICE).unwrap_or_default())
+                    .includes(container.label(SERVICE_LABEL).unwrap_or_default())
         });
         let exists = |id: &String| self.containers.iter().any(|container| container.id == *id);
         self.logs
@@ -141,7 +142,7 @@ impl LogFollowers {
         Ok(())
     }
 
-    fn resume(&mut self) -> io::Result<()> {
+    fn resume_restarted(&mut self) -> io::Result<()> {
         for container in &self.containers {
             let printed_until = match self.logs.get(&container.id) {
                 None => None,
@@ -150,7 +151,7 @@ impl LogFollowers {
             };
             if self.restarted.remove(&container.id) {
                 let since = Vec::from_iter(printed_until.map(|time| format!("--since={time}")));
-                let follower = self.follow(container, &since, printed_until)?;
+                let follower = self.spawn_follower(container, &since, printed_until)?;
                 self.logs
                     .insert(container.id.clone(), LogState::Open(follower));
             }
@@ -158,7 +159,7 @@ impl LogFollowers {
         Ok(())
     }
 
-    fn follow(
+    fn spawn_follower(
         &self,
         container: &Container,
         flags: &[String],
@@ -177,7 +178,7 @@ impl LogFollowers {
             .containers
             .iter()
             .map(|other| self.short_name(other).len());
-        let formatter = Formatter {
+        let formatter = LogLineFormatter {
             prefix: format!(
                 "{:1$}  | ",
                 self.short_name(container),
@@ -190,7 +191,7 @@ impl LogFollowers {
         };
         Ok(Follower {
             docker,
-            printing: Some(thread::spawn(move || print(output, formatter))),
+            printing: Some(thread::spawn(move || print_log(output, formatter))),
         })
     }
 
@@ -223,7 +224,7 @@ impl Drop for Follower {
 }
 
 /// Prints a container's log, and returns the timestamp of the last line.
-fn print(output: PipeReader, mut formatter: Formatter) -> Option<Timestamp> {
+fn print_log(output: PipeReader, mut formatter: LogLineFormatter) -> Option<Timestamp> {
     let mut output = BufReader::new(output);
     while let Some(line) = next_line(&mut output) {
         if let Some(line) = formatter.format(&line)
@@ -235,7 +236,7 @@ fn print(output: PipeReader, mut formatter: Formatter) -> Option<Timestamp> {
     formatter.latest
 }
 
-impl Formatter {
+impl LogLineFormatter {
     fn format(&mut self, line: &str) -> Option<String> {
         let (first, rest) = line.split_once(' ').unwrap_or((line, ""));
         // A line without a timestamp is an error from `docker`, or the rest of a very long line.
@@ -264,8 +265,8 @@ mod tests {
     const OLD: &str = "2027-01-04T09:00:00.000000001Z";
     const NEW: &str = "2027-01-04T09:00:00.000000002Z";
 
-    fn formatter(shows_times: bool) -> Formatter {
-        Formatter {
+    fn formatter(shows_times: bool) -> LogLineFormatter {
+        LogLineFormatter {
             prefix: "web-1  | ".to_owned(),
             shows_times,
             printed_until: OLD.parse().ok(),

@@ -15,7 +15,7 @@ use crate::messages::{HostDescription, SessionOptions};
 pub trait MemberAgent: Cluster {
     async fn hostname(&self) -> Result<String, Error>;
     /// Fills in the host's name, key and members. Waits briefly for an agent that has just started.
-    async fn describe(&self, host: &mut HostDescription) -> Result<(), Error>;
+    async fn describe_membership(&self, host: &mut HostDescription) -> Result<(), Error>;
     async fn instances(&self) -> Result<Vec<Instance>, Error>;
     async fn homes(&self) -> Result<Homes, Error>;
     async fn forget_home(&self, service: &str) -> Result<(), Error>;
@@ -24,7 +24,7 @@ pub trait MemberAgent: Cluster {
     /// Whether a proxy has routed calls to a local instance.
     async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error>;
     /// Waits until all hosts route to an instance.
-    async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
+    async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
     /// Records this host's desired state. Returns whether the agent did so; a failure is only
     /// printed.
     async fn begin_deploy(&self, project: &str, goal: DeployGoal) -> bool;
@@ -34,7 +34,7 @@ pub trait MemberAgent: Cluster {
     /// records.
     async fn report_commit(&self, project: &str, commit: Option<&str>);
     /// Compares this host's services with their desired state.
-    async fn compare(&self, project: &str) -> Result<Vec<ServiceStatus>, Error>;
+    async fn compare_with_desired_state(&self, project: &str) -> Result<Vec<ServiceStatus>, Error>;
 }
 
 /// The options, Docker client, agent and console that all requests of a session share.

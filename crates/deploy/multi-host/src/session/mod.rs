@@ -34,7 +34,7 @@ use std::{
     thread,
 };
 
-use compose::{console::Console, deploy::lock, files::privileged::as_root};
+use compose::{console::Console, deploy::lock, files::privileged::sudo_self_command};
 use deploy_state::ServiceStatus;
 use problem::{Error, Exit};
 use serde::Serialize;
@@ -44,7 +44,7 @@ use self::{
     data::ReceivedCopy,
     departure::Departures,
     deployment::Deployment,
-    down::Down,
+    down::HostTeardown,
     logs::LogFollowers,
     machine::{MemberAgent, SessionContext},
     storage::StorageProbe,
@@ -66,7 +66,7 @@ struct State {
     departures: Departures,
     received: Vec<ReceivedCopy>,
     probe: Option<StorageProbe>,
-    down: Option<Down>,
+    down: Option<HostTeardown>,
     followers: Option<LogFollowers>,
     lock: Option<UnixDatagram>,
 }
@@ -75,12 +75,12 @@ struct State {
 pub async fn run(opening: &str, agent: impl MemberAgent, console: Console) -> Result<Exit, Error> {
     // Another session has delegated a single file operation to root.
     if let Ok(operation) = sys::json::decode(opening) {
-        compose::files::perform(&operation, &mut io::stdin())?;
+        compose::files::perform_operation(&operation, &mut io::stdin())?;
         return Ok(Exit::Ok);
     }
     let mut machine = SessionContext {
         opening: SessionOptions::decode(opening)?,
-        docker: compose::engine::docker(),
+        docker: compose::engine::docker_client(),
         agent,
         console,
     };
@@ -108,13 +108,13 @@ pub async fn run(opening: &str, agent: impl MemberAgent, console: Console) -> Re
     };
     // Any other frame is the rest of a failed stream, and ends the session.
     while let Some(frame @ Frame::Message(_)) = inbox.next() {
-        let answer = match frame.message() {
+        let answer = match frame.into_message() {
             Ok(request) => state.handle_request(request, &machine, &inbox).await,
             Err(unknown) => Err(unknown),
         };
         reply(&answer.unwrap_or_else(|error| Frame::from_error(&error)));
     }
-    state.departures.resume(&machine).await?;
+    state.departures.restart_unmoved_services(&machine).await?;
     Ok(Exit::Ok)
 }
 
@@ -134,33 +134,39 @@ impl State {
         let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
         let (project, host, departures) =
             (&opening.project, &self.description, &mut self.departures);
-        let path_of = async |mount: &DataMount| data::path_of(docker, mount).await;
+        let path_of = async |mount: &DataMount| data::mount_host_path(docker, mount).await;
         let too_early =
             || Error::msg("protocol error: the request came before the files or the teardown plan");
         let deployment = self.deployment.as_mut().ok_or_else(too_early);
         let down = self.down.as_ref().ok_or_else(too_early);
         match request {
             Request::Describe => {
-                self.description = description::describe(machine).await?;
+                self.description = description::describe_host(machine).await?;
                 return Ok(Frame::from_message(&self.description));
             }
             Request::Lock => return Ok(Frame::from_message(&self.acquire_lock(machine, inbox))),
             Request::Offer(manifest) => {
-                description::check_root(opening, host, &manifest, docker).await?;
+                description::check_project_root(opening, host, &manifest, docker).await?;
                 self.deployment = Some(Deployment::receive(opening, host, manifest, inbox)?);
             }
             Request::Check(request) => {
-                return to_frame(deployment?.check(machine, request, host, inbox).await);
+                return to_frame(
+                    deployment?
+                        .run_preflight(machine, request, host, inbox)
+                        .await,
+                );
             }
             Request::Identify(paths) => {
-                return Ok(Frame::from_message(&deployment?.identify(&paths)));
+                return Ok(Frame::from_message(&deployment?.content_ids(&paths)));
             }
-            Request::Prepare => return to_frame(deployment?.prepare(inbox)),
+            Request::Prepare => return to_frame(deployment?.prepare_images(inbox)),
             Request::RequireRoot => privileges::require_sudo("to join the hosts into a cluster")?,
-            Request::Invite => return to_frame(commands::invite(&mut as_root()?)),
-            Request::Join(line) => commands::join(&mut as_root()?, &line, machine.console)?,
+            Request::Invite => return to_frame(commands::run_invite(&mut sudo_self_command()?)),
+            Request::Join(line) => {
+                commands::run_join(&mut sudo_self_command()?, &line, machine.console)?
+            }
             Request::Begin { revision, hosts } => deployment?.begin(machine, revision, hosts).await,
-            Request::Release(request) => deployment?.release(machine, request, inbox).await?,
+            Request::Release(request) => deployment?.run_stage(machine, request, inbox).await?,
             Request::Finish(request) => deployment?.finish(machine, &request, inbox).await?,
             // If the agent did not record this deploy's desired state, its record would describe an
             // earlier deploy.
@@ -171,14 +177,18 @@ impl State {
             {
                 return Ok(Frame::from_message(&Vec::<ServiceStatus>::new()));
             }
-            Request::Compare => return to_frame(agent.compare(project).await),
+            Request::Compare => return to_frame(agent.compare_with_desired_state(project).await),
             Request::LastLines(id) => {
                 return Ok(Frame::from_message(
-                    &deployment?.last_lines(machine, &id).await,
+                    &deployment?.last_log_lines(machine, &id).await,
                 ));
             }
             Request::Measure(mount) => {
-                return to_frame(data::measure(deployment?, &mount, &path_of(&mount).await?));
+                return to_frame(data::measure_mount(
+                    deployment?,
+                    &mount,
+                    &path_of(&mount).await?,
+                ));
             }
             Request::Digest(mount) => {
                 return to_frame(digest::compute(
@@ -197,7 +207,7 @@ impl State {
                 covers_all_hosts,
             } => {
                 let deployment = deployment?;
-                deployment.note_success(machine, covers_all_hosts).await;
+                deployment.report_success(machine, covers_all_hosts).await;
                 history::record_success(
                     &deployment.upload,
                     &deployment.answers,
@@ -206,9 +216,11 @@ impl State {
                 )?;
             }
             Request::Stop(services) => departures.stop(machine, deployment?, &services).await?,
-            Request::Send(mount) => return to_frame(storage::send(&path_of(&mount).await?, inbox)),
+            Request::Send(mount) => {
+                return to_frame(storage::send_archive(&path_of(&mount).await?, inbox));
+            }
             Request::Receive(mount) => {
-                let received = data::receive(machine, deployment?, mount, inbox).await?;
+                let received = data::receive_copy(machine, deployment?, mount, inbox).await?;
                 let answer = Frame::from_message(&received.checksum);
                 self.received.push(received);
                 return Ok(answer);
@@ -224,17 +236,17 @@ impl State {
             Request::RemoveProbe => self.probe = None,
             Request::AbortMove(names) => {
                 return to_frame(
-                    arrival::abort(machine, deployment?, &self.received, &names).await,
+                    arrival::abort_move(machine, deployment?, &self.received, &names).await,
                 );
             }
             Request::RevertMove(names) => {
-                return to_frame(departures.revert(machine, &host.name, &names).await);
+                return to_frame(departures.revert_move(machine, &host.name, &names).await);
             }
             Request::PlanTeardown {
                 removes_volumes,
                 declarations,
             } => {
-                let down = Down::plan(machine, host, removes_volumes, declarations).await?;
+                let down = HostTeardown::plan(machine, host, removes_volumes, declarations).await?;
                 return Ok(Frame::from_message(self.down.insert(down).teardown()));
             }
             Request::RemoveServices(names) => {
@@ -242,7 +254,9 @@ impl State {
                 machine.console.warn(warnings);
             }
             Request::FinishTeardown => down?.finish(machine).await?,
-            Request::Logs(flags, names) => commands::logs(project, &flags, &names, inbox).await?,
+            Request::Logs(flags, names) => {
+                commands::run_compose_logs(project, &flags, &names, inbox).await?
+            }
             Request::FollowLogs(selection) => {
                 let followers = match &mut self.followers {
                     Some(followers) => followers,

@@ -29,7 +29,7 @@ impl HostSnapshot {
                 .iter()
                 .map(|container| (container.id.clone(), container.is_stopped()))
                 .collect(),
-            instances: instances.iter().filter_map(describe).collect(),
+            instances: instances.iter().filter_map(instance_summary).collect(),
             homes: homes
                 .homes
                 .into_iter()
@@ -41,7 +41,7 @@ impl HostSnapshot {
 
 /// Summarises the properties of an instance that a stand-in depends on. Merely replacing the
 /// instance does not change them.
-fn describe(instance: &Instance) -> Option<String> {
+fn instance_summary(instance: &Instance) -> Option<String> {
     let Instance {
         name,
         hostname,

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, fs, io, path::Path};
 use compose::{
     compose_cli::OutputCache,
     console::Console,
-    data::{data_warnings::find_warnings, homes::accept_copies},
+    data::{data_warnings::find_warnings, homes::record_forced_copies},
     deploy::{Release, effects::Progress, images, inspect, logs},
     engine::image,
     image_check,
@@ -28,7 +28,7 @@ use crate::{
 
 /// The child's second response, after the build. Only `work` is sent on to the laptop.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Prepared {
+pub(super) struct PrepareResponse {
     pub(super) work: HostWork,
     pub(super) goal: DeployGoal,
     /// The values to hide in logs.
@@ -59,12 +59,12 @@ pub async fn run(
         )
     })?;
     if !options.no_build {
-        preview::check_contexts(scratch, &directory, &source.project)?;
+        preview::check_build_contexts(scratch, &directory, &source.project)?;
     }
     let reads_override = source.files.is_read_by_default(&source.target);
     let other_name =
         name::conflict_on_host(&directory.root, &directory.record.manifest, reads_override);
-    let files = source.files.names();
+    let files = source.files.file_names();
     let found = source
         .files
         .user_files
@@ -75,14 +75,14 @@ pub async fn run(
     let override_text = fs::read_to_string(&source.target.path).unwrap_or_default();
     let mut mounts = preview::replace_with_preview(scratch, &directory, &mut source)?;
     let facts = PlanInputs::gather(source, invocation, agent, console).await?;
-    facts.require_locks()?;
-    let (mut plan, review) = facts.review(invocation)?;
+    facts.require_deploy_support()?;
+    let (mut plan, review) = facts.plan_and_check(invocation)?;
     let inspector = MountInspector::new(&facts.source.docker, &plan, scratch, &directory)?;
     for mount in &mut mounts {
         mount.in_use_since = inspector.in_use_since(mount);
     }
     let mut report = report::from_plan(&plan);
-    report.inputs = inspector.inputs().await;
+    report.inputs = inspector.inspect_all().await;
     // Overridden checks and changed file names need a stage to record them.
     let has_overrides = !review.failed_checks.is_empty() || plan.previous.files != files;
     let mut failed_checks = review.failed_checks;
@@ -97,7 +97,7 @@ pub async fn run(
     let named = invocation.stage().map_or(&[][..], |stage| &stage.subjects);
     let is_named = |name: &str| named.is_empty() || named.iter().any(|other| other == name);
     let deployed = plan
-        .names()
+        .service_names()
         .filter(|name| is_named(name) && plan.is_active(name));
     let warnings = review
         .warnings
@@ -106,9 +106,9 @@ pub async fn run(
         .chain(other_files)
         .chain(deployed.filter_map(|name| notes::lost_values_warning(&plan, name)));
     failed_checks.extend(warnings.map(|warning| warning.into_warning().into()));
-    accept_copies(&mut plan);
+    record_forced_copies(&mut plan);
     renew_stand_ins(&mut plan, options.renew_stand_ins);
-    let (draft, meant) = facts.draft(&mut plan).await?;
+    let (draft, meant) = facts.draft_override_file(&mut plan).await?;
     send_response(&Frame::from_message(&HostReport {
         mounts,
         failed_checks,
@@ -116,18 +116,19 @@ pub async fn run(
         found_files,
         ..report
     }))?;
-    Frame::read(&mut io::stdin())?.message::<Request>()?;
+    Frame::read(&mut io::stdin())?.into_message::<Request>()?;
 
     let release = Release {
         plan: &plan,
         project: &meant,
     };
-    let engine = facts.source.engine(draft.path());
+    let engine = facts.source.docker_engine(draft.path());
     if !options.dry_run {
         image::ensure_exists(&facts.source.docker).await?;
     }
     images::build_and_pull(&engine, &release, options, progress, console).await?;
-    image_check::enforce(&facts.source.docker, &plan, is_named, options, console).await?;
+    image_check::enforce_data_paths(&facts.source.docker, &plan, is_named, options, console)
+        .await?;
     let mut changes = inspect::collect_changes(&engine, &release, options).await?;
     let mut outdated = changes.outdated.clone();
     // Each stage would apply `--recreate` again, so list these containers in `work.restarted`
@@ -139,9 +140,9 @@ pub async fn run(
     {
         outdated.remove(&container.id);
     }
-    let steps = release.steps(&mut changes);
+    let steps = release.plan_steps(&mut changes);
     let goal = release.desired_state(&steps, &changes, named);
-    let mut work = report::work(&release, &steps);
+    let mut work = report::host_work(&release, &steps);
     work.has_more |= facts.source.target.previous.is_none();
     work.restarted = changes.outdated.difference(&outdated).cloned().collect();
     work.images = containers::moving_images(&facts.source.docker, &plan).await;
@@ -149,12 +150,13 @@ pub async fn run(
     work.warnings = notes::deploy_warnings(&release, &changes);
     work.stops = release.stop_first_services(&steps);
     work.stops.retain(|stop| is_named(&stop.service));
-    let has_work = !steps.is_empty() || work.has_more || has_overrides || changes.has_leftovers();
-    let secrets = logs::secrets(plan.project);
-    let notes = notes::for_up(&plan, is_named);
+    let has_work =
+        !steps.is_empty() || work.has_more || has_overrides || changes.has_unfinished_run_state();
+    let secrets = logs::collect_secrets(plan.project);
+    let notes = notes::notes_for_up(&plan, is_named);
     work.warnings.extend(notes.warnings);
     work.notes = notes.routine;
-    let prepared = Prepared {
+    let prepared = PrepareResponse {
         work,
         goal,
         secrets,

@@ -13,10 +13,10 @@ use std::{
 use compose::{
     files::{
         ProjectDirectory, ProjectMount,
-        scratch::{FILES, VIEW},
+        scratch::{FILES_SUBDIRECTORY, VIEW_SUBDIRECTORY},
     },
     preparation::ProjectSource,
-    project::{Project, sections::unescaped},
+    project::{Project, sections::unescape_dollars},
 };
 use problem::{Error, Problem};
 use serde_json::Value;
@@ -71,10 +71,14 @@ pub(super) fn replace_with_preview(
 /// of secrets stay in the view, so that a build finds the new ones.
 fn rewrite_view_paths(document: &mut Value, scratch: &Path, root: &Path) {
     let escaped = |path: &Path| path.display().to_string().replace('$', "$$");
-    let view = escaped(&scratch.join(VIEW));
+    let view = escaped(&scratch.join(VIEW_SUBDIRECTORY));
     for (_, service) in document["services"].as_object_mut().into_iter().flatten() {
         if let Some(build) = service.get_mut("build") {
-            replace_in(build, &escaped(root), &escaped(&scratch.join(FILES)));
+            replace_in(
+                build,
+                &escaped(root),
+                &escaped(&scratch.join(FILES_SUBDIRECTORY)),
+            );
         }
         replace_in(service, &view, "");
     }
@@ -85,14 +89,14 @@ fn rewrite_view_paths(document: &mut Value, scratch: &Path, root: &Path) {
 
 /// Fails if a build context lies outside the project, where it would use whatever files the host
 /// happens to have. `directory` is the mirrored project directory in which `project` was read.
-pub(super) fn check_contexts(
+pub(super) fn check_build_contexts(
     scratch: &Path,
     directory: &ProjectDirectory,
     project: &Project,
 ) -> Result<(), Error> {
     for (name, service) in &project.services {
         let context = service.build_context();
-        let context = PathBuf::from(unescaped(context.unwrap_or_default()));
+        let context = PathBuf::from(unescape_dollars(context.unwrap_or_default()));
         if context.starts_with(scratch) && !context.starts_with(&directory.root) {
             let problem = Problem::failed(
                 "files",

@@ -5,13 +5,13 @@ use std::{env, os::unix::process::CommandExt as _, path::Path};
 
 use compose::files::{
     STATE_DIRECTORY,
-    privileged::{as_root, is_write_denied, try_sudo},
+    privileged::{is_write_denied, sudo_self_command, try_sudo},
 };
 use problem::{Error, Problem};
 use rustix::process::geteuid;
 
 use super::{
-    description::describe,
+    description::describe_host,
     machine::{MemberAgent, SessionContext},
 };
 use crate::messages::HostDescription;
@@ -30,7 +30,7 @@ pub(super) async fn describe_with_access(
             .display()
             .to_string();
     }
-    let (described, opening) = (describe(machine).await, &machine.opening);
+    let (described, opening) = (describe_host(machine).await, &machine.opening);
     let purpose = match &described {
         _ if geteuid().is_root() => return described,
         _ if opening.needs_root => "to move data",
@@ -44,7 +44,7 @@ pub(super) async fn describe_with_access(
         _ => return described,
     };
     require_sudo(purpose)?;
-    Err(as_root()?
+    Err(sudo_self_command()?
         .args(["session", &opening.encode()])
         .exec()
         .into())

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 
 use compose::{
     engine::{
-        self, PlacementStore, describe_all, forwarder, list_volumes, project_label, run_stop_hooks,
+        self, PlacementStore, forwarder, inspect_containers, list_volumes, project_label,
+        run_stop_hooks,
     },
     errors::Context as _,
     project::{LocalContainer, MountRecord, MountSource, Project, SavedContainer},
@@ -16,8 +17,8 @@ use compose::{
 };
 use discovery::{
     docker::{
-        compose::{ONE_OFF, PROJECT},
-        project::DATA,
+        compose::{ONE_OFF_LABEL, PROJECT_LABEL},
+        project::DATA_LABEL,
     },
     parse_bool,
 };
@@ -28,7 +29,7 @@ use super::{containers, report};
 use crate::messages::{DataMount, Teardown};
 
 /// HTTP status 409 Conflict.
-const CONFLICT: u16 = 409;
+const HTTP_CONFLICT: u16 = 409;
 
 /// What the user wants done with the project's volumes.
 #[derive(Debug, Clone, Copy)]
@@ -64,9 +65,12 @@ impl Removal {
     ) -> Result<Self, Error> {
         // The project label alone is not enough: it may be inherited from an image that Compose
         // built.
-        let described = describe_all(
+        let described = inspect_containers(
             docker,
-            &[Filter::Label(&project_label(name)), Filter::Label(ONE_OFF)],
+            &[
+                Filter::Label(&project_label(name)),
+                Filter::Label(ONE_OFF_LABEL),
+            ],
         )
         .await?;
         let placement = PlacementStore::open(docker, name).await?.placement()?;
@@ -78,7 +82,7 @@ impl Removal {
             dependencies: project
                 .services
                 .keys()
-                .map(|service| report::dependencies(&project, service))
+                .map(|service| report::service_with_dependencies(&project, service))
                 .collect(),
             ..Teardown::default()
         };
@@ -101,7 +105,7 @@ impl Removal {
             if is_disposable(description) || removal.project.is_job(&container.service) {
                 removal.disposable.insert(container.name.clone());
             } else if let Some(record) = container.records.iter().find(needs_container) {
-                removal.keep(&container, record);
+                removal.keep_stopped(&container, record);
             }
             for mount in description.mounts() {
                 removal.add_mount(&container.service, &mount.destination, &mount.name);
@@ -132,7 +136,7 @@ impl Removal {
 
     /// Keeps a container stopped instead of removing it, and warns about it. This applies even if
     /// its volume is empty, since a server may first write to it on exit.
-    fn keep(&mut self, container: &LocalContainer, record: &MountRecord) {
+    fn keep_stopped(&mut self, container: &LocalContainer, record: &MountRecord) {
         let MountRecord {
             service,
             path,
@@ -140,7 +144,7 @@ impl Removal {
             ..
         } = record;
         let mut what = format!("{} is stopped, but not removed", container.name);
-        if let Some(policy) = container.restart_policy.suspended() {
+        if let Some(policy) = container.restart_policy.without_restart_on_boot() {
             what += &format!(", and has `restart: {}` until the next deploy", policy.name);
         }
         let warning = Problem::warning("data", what);
@@ -185,14 +189,14 @@ impl Removal {
                 .networks
                 .values()
                 .any(|declared| declared.name == *name && declared.external);
-            if network.label(PROJECT) != Some(project) || is_external {
+            if network.label(PROJECT_LABEL) != Some(project) || is_external {
                 continue;
             }
-            let users = describe_all(&self.docker, &[Filter::Network(name)]).await?;
+            let users = inspect_containers(&self.docker, &[Filter::Network(name)]).await?;
             match users
                 .iter()
                 .map(ContainerInspect::name)
-                .find(|user| self.stays(user))
+                .find(|user| self.container_stays(user))
             {
                 Some(user) => self.teardown.warnings.push(Problem::warning(
                     "down",
@@ -212,7 +216,7 @@ impl Removal {
             let name = &volume.name;
             let mut facts = VolumeFacts {
                 name,
-                owner: volume.label(PROJECT),
+                owner: volume.label(PROJECT_LABEL),
                 is_own_anonymous: self
                     .teardown
                     .mounts
@@ -224,11 +228,11 @@ impl Removal {
             if decide_volume(&self.name, facts, files) == VolumeAction::Unrelated {
                 continue;
             }
-            let users = describe_all(&self.docker, &[Filter::MountAt(name)]).await?;
+            let users = inspect_containers(&self.docker, &[Filter::MountAt(name)]).await?;
             facts.other_user = users
                 .iter()
                 .map(ContainerInspect::name)
-                .find(|user| self.stays(user));
+                .find(|user| self.container_stays(user));
             match decide_volume(&self.name, facts, files) {
                 VolumeAction::Delete => self.teardown.volumes.push(volume.name),
                 VolumeAction::Keep(reason) => self
@@ -242,7 +246,7 @@ impl Removal {
     }
 
     /// Whether the container with this name still exists after the removal.
-    fn stays(&self, container: &str) -> bool {
+    fn container_stays(&self, container: &str) -> bool {
         self.kept.contains(container) || self.containers.iter().all(|own| own.name != container)
     }
 
@@ -290,7 +294,7 @@ impl Removal {
 
     /// Keeps a stopped container down when Docker restarts. The next deploy restores its policy.
     async fn suspend_restarts(&self, container: &LocalContainer) -> Result<(), Error> {
-        let Some(policy) = container.restart_policy.suspended() else {
+        let Some(policy) = container.restart_policy.without_restart_on_boot() else {
             return Ok(());
         };
         let updated = self.docker.set_restart_policy(&container.id, &policy).await;
@@ -323,7 +327,7 @@ impl Removal {
     async fn remove(&self, LocalContainer { id, name, .. }: &LocalContainer) -> Result<(), Error> {
         match self.docker.remove(id).await {
             // Docker is already removing a container of `docker compose run --rm`.
-            Err(docker::EngineError::Status { status, .. }) if status.as_u16() == CONFLICT => {
+            Err(docker::EngineError::Status { status, .. }) if status.as_u16() == HTTP_CONFLICT => {
                 Ok(())
             }
             removed => removed.context(format!("cannot remove {name}")),
@@ -353,5 +357,5 @@ fn kept_volume_warning(name: &str, reason: KeepReason<'_>) -> Problem {
 
 fn is_disposable(container: &ContainerInspect) -> bool {
     let label = |name| container.config.label(name);
-    label(ONE_OFF) == Some("True") || label(DATA).and_then(parse_bool) == Some(false)
+    label(ONE_OFF_LABEL) == Some("True") || label(DATA_LABEL).and_then(parse_bool) == Some(false)
 }

@@ -1,7 +1,7 @@
 //! A plan and its steps, as the host reports them to the laptop. Pure.
 
 use compose::{
-    data::{hazards, local::current_records},
+    data::{hazards, local::current_mount_records},
     deploy::{Release, Step},
     plan::Plan,
     project::{MountRole, MountSource, Project},
@@ -13,9 +13,9 @@ use crate::messages::{self, HostReport, HostWork, Service};
 
 pub(super) fn from_plan(plan: &Plan<'_>) -> HostReport {
     let mut report = HostReport::default();
-    for name in plan.names() {
+    for name in plan.service_names() {
         let data = hazards::data_state(plan, name);
-        report.services.push(service(plan, name, data));
+        report.services.push(service_report(plan, name, data));
         let running = plan
             .remote_instances(name)
             .filter(|instance| !instance.is_gone());
@@ -26,7 +26,7 @@ pub(super) fn from_plan(plan: &Plan<'_>) -> HostReport {
     report
 }
 
-fn service(plan: &Plan<'_>, name: &str, data: DataState) -> Service {
+fn service_report(plan: &Plan<'_>, name: &str, data: DataState) -> Service {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let has_same_files = |other: &str| {
         let mut theirs = project.services[other].volumes.iter();
@@ -38,9 +38,9 @@ fn service(plan: &Plan<'_>, name: &str, data: DataState) -> Service {
         })
     };
     let is_required = plan.local.iter().any(|local| {
-        plan.is_wanted(local)
+        plan.starts_regardless_of_profile(local)
             && project.services[*local]
-                .requirements()
+                .required_dependencies()
                 .any(|required| required == name)
     });
     Service {
@@ -49,7 +49,7 @@ fn service(plan: &Plan<'_>, name: &str, data: DataState) -> Service {
         is_job: project.is_job(name),
         is_local: plan.local.contains(name) && plan.is_active(name),
         is_unmanaged: plan
-            .container(name)
+            .newest_container(name)
             .is_some_and(|container| container.is_running && container.is_unmanaged()),
         is_built: service.build.is_some(),
         image: service.image.clone(),
@@ -57,20 +57,20 @@ fn service(plan: &Plan<'_>, name: &str, data: DataState) -> Service {
             has_same_files(other) || !project.shared_resources(name, other).is_empty()
         }),
         data,
-        home: plan.home(name).map(|home| home.host.clone()),
+        home: plan.data_home(name).map(|home| home.host.clone()),
         data_mounts: data_mounts(plan, name, data),
-        ..dependencies(project, name)
+        ..service_with_dependencies(project, name)
     }
 }
 
 /// A service with only its name and the services that it needs.
-pub(super) fn dependencies(project: &Project, name: &str) -> Service {
+pub(super) fn service_with_dependencies(project: &Project, name: &str) -> Service {
     let service = &project.services[name];
     Service {
         name: name.to_owned(),
         depends_on: service.depends_on.keys().cloned().collect(),
         calls: other_services(project, name, |other| {
-            project.joins(other, name) || project.refers_to(name, other)
+            project.joins_namespaces_of(other, name) || project.refers_to(name, other)
         }),
         ..Service::default()
     }
@@ -86,7 +86,7 @@ fn other_services(project: &Project, name: &str, is_meant: impl Fn(&str) -> bool
 
 fn data_mounts(plan: &Plan<'_>, name: &str, data: DataState) -> Vec<messages::DataMount> {
     let records = if data == DataState::Here {
-        current_records(plan, name)
+        current_mount_records(plan, name)
     } else {
         Vec::new()
     };
@@ -97,7 +97,7 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: DataState) -> Vec<messages::Da
     if found.is_empty() {
         let mounts = plan.project.services[name]
             .data_mounts()
-            .filter(|mount| !plan.project.has_driver(mount));
+            .filter(|mount| !plan.project.has_volume_driver(mount));
         found.extend(mounts.filter_map(|mount| {
             Some((
                 mount.target.trim_end_matches('/'),
@@ -122,7 +122,7 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: DataState) -> Vec<messages::Da
     found.into_iter().map(data_mount).collect()
 }
 
-pub(super) fn work(release: &Release<'_>, steps: &[Step<'_>]) -> HostWork {
+pub(super) fn host_work(release: &Release<'_>, steps: &[Step<'_>]) -> HostWork {
     let (placement, previous) = (&release.plan.placement, &release.plan.previous);
     let has_more = placement.services != previous.services
         || placement.profiles != previous.profiles
@@ -149,7 +149,7 @@ pub(super) fn work(release: &Release<'_>, steps: &[Step<'_>]) -> HostWork {
             work.orphans.push(names[0].to_owned());
         }
         for name in names {
-            match release.owner(name) {
+            match release.owning_service(name) {
                 Some(owner) if work.actions.iter().any(|(known, _)| known == owner) => {}
                 Some(owner) => work.actions.push((owner.to_owned(), action)),
                 None => work.has_more = true,

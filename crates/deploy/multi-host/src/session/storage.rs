@@ -15,7 +15,7 @@ use std::{
 
 use compose::files::{
     content::{self, add_to_hash, make_directory},
-    tree::{files, walk},
+    tree::{walk, walk_files},
     with_path,
 };
 use data_encoding::HEXLOWER;
@@ -26,7 +26,7 @@ use crate::{
     messages::DiskUsage,
     transport::{
         Frame, Inbox,
-        frames::{next_chunk, stream},
+        frames::{forward_stream, next_chunk},
     },
 };
 
@@ -39,10 +39,10 @@ const TAR_FLAGS: [&str; 5] = [
 ];
 /// The fixed name of the mount source inside an archive, since its real name may differ between
 /// hosts.
-const ARCHIVE_ROOT: &str = "data";
+const ARCHIVE_ROOT_NAME: &str = "data";
 
 /// Measures the used and free space at a path, which need not exist.
-pub(super) fn measure(path: &Path) -> io::Result<DiskUsage> {
+pub(super) fn measure_disk_usage(path: &Path) -> io::Result<DiskUsage> {
     let tar = Command::new("tar").arg("--version").output();
     if !tar.is_ok_and(|tar| tar.stdout.starts_with(b"tar (GNU")) {
         return Err(io::Error::other(
@@ -81,7 +81,7 @@ pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
 /// reads no contents.
 pub(super) fn fingerprint(root: &Path) -> io::Result<String> {
     let mut hash = Context::new(&SHA256);
-    for file in files(root, |_| true) {
+    for file in walk_files(root, |_| true) {
         let (path, metadata) = file?;
         let state = format!(
             "{path:?} {} {}.{}\n",
@@ -138,8 +138,8 @@ impl Drop for StorageProbe {
 
 /// Streams an archive to stdout, and returns the checksum. The checksum is taken afterwards, so
 /// that it reveals writes during the copy.
-pub(super) fn send(path: &Path, inbox: &Inbox) -> Result<String, Error> {
-    let mut tar = tar(path, ARCHIVE_ROOT);
+pub(super) fn send_archive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
+    let mut tar = tar_command(path, ARCHIVE_ROOT_NAME);
     tar.args(["--create", "--sparse", "--warning=no-file-ignored", "--"])
         .arg(path.file_name().unwrap_or_default());
     let mut tar = tar
@@ -147,21 +147,21 @@ pub(super) fn send(path: &Path, inbox: &Inbox) -> Result<String, Error> {
         .stdout(Stdio::piped())
         .spawn()
         .map_err(with_path(path))?;
-    inbox.supervise(&tar);
+    inbox.terminate_on_close(&tar);
     let mut archive = tar.stdout.take().expect("it is piped");
-    let outcome = stream(
+    let outcome = forward_stream(
         &mut || Ok(next_chunk(&mut archive)?),
         &mut |frame: &Frame| Ok(frame.write(&mut io::stdout())?),
     );
     drop(archive);
-    finish(tar, inbox, path)?;
+    wait_for_tar(tar, inbox, path)?;
     outcome?;
     Ok(checksum(path)?)
 }
 
 /// Replaces everything at `path` with an archive stream, and syncs it to disk. Returns the
 /// checksum.
-pub(super) fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
+pub(super) fn receive_archive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     make_directory(path.parent().unwrap_or(path))?;
     // Delete only the entries, since the directory itself may be a mount point.
     for entry in path.read_dir().into_iter().flatten() {
@@ -173,7 +173,7 @@ pub(super) fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
         };
         remove(entry.path()).map_err(with_path(path))?;
     }
-    let mut tar = tar(
+    let mut tar = tar_command(
         path,
         &path.file_name().unwrap_or_default().to_string_lossy(),
     );
@@ -187,9 +187,9 @@ pub(super) fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
         .stdout(Stdio::null())
         .spawn()
         .map_err(with_path(path))?;
-    inbox.supervise(&tar);
+    inbox.terminate_on_close(&tar);
     let outcome = inbox.receive(tar.stdin.as_mut().expect("it is piped"), path);
-    finish(tar, inbox, path)?;
+    wait_for_tar(tar, inbox, path)?;
     outcome?;
     File::open(path)
         .and_then(|file| Ok(rustix::fs::syncfs(file)?))
@@ -199,7 +199,7 @@ pub(super) fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
 
 /// Returns a `tar` command that runs in the parent of `path`, and renames the first component of
 /// each entry to `new_name`.
-fn tar(path: &Path, new_name: &str) -> Command {
+fn tar_command(path: &Path, new_name: &str) -> Command {
     let escaped = new_name
         .replace('\\', r"\\")
         .replace('&', r"\&")
@@ -212,7 +212,7 @@ fn tar(path: &Path, new_name: &str) -> Command {
     tar
 }
 
-fn finish(tar: Child, inbox: &Inbox, path: &Path) -> io::Result<()> {
+fn wait_for_tar(tar: Child, inbox: &Inbox, path: &Path) -> io::Result<()> {
     let status = inbox.wait(tar)?;
     if !status.success() {
         return Err(io::Error::other(format!(

@@ -74,21 +74,21 @@ impl Frame {
         }
     }
 
-    pub fn message<T: DeserializeOwned>(self) -> Result<T, Error> {
+    pub fn into_message<T: DeserializeOwned>(self) -> Result<T, Error> {
         match self {
             Self::Message(text) => json::decode(&text).map_err(|_| protocol_error().into()),
-            other => Err(other.error()),
+            other => Err(other.into_error()),
         }
     }
 
-    pub fn chunk(self) -> Result<Vec<u8>, Error> {
+    pub fn into_chunk(self) -> Result<Vec<u8>, Error> {
         match self {
             Self::Chunk(bytes) => Ok(bytes),
-            other => Err(other.error()),
+            other => Err(other.into_error()),
         }
     }
 
-    fn error(self) -> Error {
+    fn into_error(self) -> Error {
         if let Self::Error(text) = self
             && let Ok(error) = json::decode(&text)
         {
@@ -106,7 +106,7 @@ pub fn next_chunk(source: &mut dyn Read) -> io::Result<Vec<u8>> {
 }
 
 /// Forwards chunks from `next` to `send`, including the final empty one.
-pub fn stream(
+pub fn forward_stream(
     next: &mut dyn FnMut() -> Result<Vec<u8>, Error>,
     send: &mut dyn FnMut(&Frame) -> Result<(), Error>,
 ) -> Result<(), Error> {
@@ -129,7 +129,7 @@ impl SessionOptions {
         let bytes = BASE64URL_NOPAD
             .decode(word.as_bytes())
             .map_err(|_| protocol_error())?;
-        Frame::Message(String::from_utf8_lossy(&bytes).into_owned()).message()
+        Frame::Message(String::from_utf8_lossy(&bytes).into_owned()).into_message()
     }
 }
 

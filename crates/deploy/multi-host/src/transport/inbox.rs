@@ -28,9 +28,9 @@ const INPUT_TIMEOUT: Timespec = Timespec {
     tv_sec: 60,
     tv_nsec: 0,
 };
-const QUEUE_FRAMES: usize = 16;
+const FRAME_QUEUE_CAPACITY: usize = 16;
 /// Size of the input buffer: the capacity of a pipe, which holds many small files.
-const INPUT_BYTES: usize = 64 << 10;
+const INPUT_BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 pub struct Inbox {
@@ -56,11 +56,11 @@ impl State {
 
 impl Inbox {
     pub fn from_stdin() -> Self {
-        let (sender, frames) = sync_channel(QUEUE_FRAMES);
+        let (sender, frames) = sync_channel(FRAME_QUEUE_CAPACITY);
         let state = Arc::<Mutex<State>>::default();
         let shared = Arc::clone(&state);
         thread::spawn(move || {
-            forward(&sender);
+            forward_stdin_frames(&sender);
             let mut state = lock(&shared);
             state.is_closed = true;
             state.interrupt_if_closed();
@@ -89,7 +89,7 @@ impl Inbox {
     }
 
     /// Returns a reader of one stream. It has to be read to its end.
-    pub fn stream(&self) -> impl Read {
+    pub fn stream_reader(&self) -> impl Read {
         Stream {
             inbox: self,
             chunk: Some(Cursor::default()),
@@ -99,12 +99,12 @@ impl Inbox {
     fn next_chunk(&self) -> Result<Vec<u8>, Error> {
         self.next()
             .ok_or_else(|| io::Error::from(ErrorKind::UnexpectedEof))?
-            .chunk()
+            .into_chunk()
     }
 
     /// Arranges for `child` to get SIGTERM when the session ends. The child must later be passed to
     /// [`Inbox::wait`].
-    pub fn supervise(&self, child: &Child) {
+    pub fn terminate_on_close(&self, child: &Child) {
         let mut state = lock(&self.state);
         state.child = Some(Pid::from_child(child));
         state.interrupt_if_closed();
@@ -144,8 +144,8 @@ impl Read for Stream<'_> {
     }
 }
 
-fn forward(sender: &SyncSender<Frame>) {
-    let mut input = BufReader::with_capacity(INPUT_BYTES, TimedInput);
+fn forward_stdin_frames(sender: &SyncSender<Frame>) {
+    let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, TimedInput);
     while let Ok(frame) = Frame::read(&mut input) {
         if frame != Frame::Heartbeat && sender.send(frame).is_err() {
             return;
@@ -185,8 +185,11 @@ mod tests {
             frames,
             state: Arc::default(),
         };
-        assert_eq!(io::read_to_string(inbox.stream()).unwrap(), "one file");
-        assert!(io::read_to_string(inbox.stream()).is_err());
+        assert_eq!(
+            io::read_to_string(inbox.stream_reader()).unwrap(),
+            "one file"
+        );
+        assert!(io::read_to_string(inbox.stream_reader()).is_err());
     }
 
     #[test]

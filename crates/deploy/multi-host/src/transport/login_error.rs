@@ -6,7 +6,7 @@
 
 use problem::{Problem, shell_quote};
 
-const UNREACHABLE: [&str; 4] = [
+const UNREACHABLE_HOST_MESSAGES: [&str; 4] = [
     "timed out",
     "No route to host",
     "is unreachable",
@@ -72,7 +72,10 @@ fn with_fix(problem: Problem, destination: &str, stderr: &str) -> Problem {
             "start sshd on the host; if it uses another port, write the host as \
              ssh://USER@HOST:PORT in sidecar.yaml",
         )
-    } else if UNREACHABLE.iter().any(|text| stderr.contains(text)) {
+    } else if UNREACHABLE_HOST_MESSAGES
+        .iter()
+        .any(|text| stderr.contains(text))
+    {
         problem.fix(format!(
             "check the address and your network; if the host is down, add --skip {word} to \
              continue without it"

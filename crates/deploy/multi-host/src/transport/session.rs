@@ -12,7 +12,7 @@ use crate::messages::{ProtocolRevision, Request};
 pub trait Connection: Debug + Send {
     fn write(&self, frame: &Frame) -> io::Result<()>;
     fn read(&mut self) -> io::Result<Frame>;
-    fn input(&self) -> Arc<dyn InputCloser>;
+    fn input_closer(&self) -> Arc<dyn InputCloser>;
 }
 
 /// The host's input stream, which any thread can close.
@@ -41,12 +41,12 @@ impl Session {
         // If the write fails, the host may have sent an error that explains why.
         self.connection
             .write(frame)
-            .or_else(|_| self.chunk().map(drop))
+            .or_else(|_| self.read_chunk().map(drop))
     }
 
     pub fn read_response<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
-        self.frame()?
-            .message()
+        self.read_frame()?
+            .into_message()
             .map_err(|error| self.label_error(error))
     }
 
@@ -55,13 +55,13 @@ impl Session {
         self.read_response()
     }
 
-    pub fn chunk(&mut self) -> Result<Vec<u8>, Error> {
-        self.frame()?
-            .chunk()
+    pub fn read_chunk(&mut self) -> Result<Vec<u8>, Error> {
+        self.read_frame()?
+            .into_chunk()
             .map_err(|error| self.label_error(error))
     }
 
-    fn frame(&mut self) -> Result<Frame, Error> {
+    fn read_frame(&mut self) -> Result<Frame, Error> {
         self.connection.read().map_err(|_| {
             let problem = Problem::failed(&self.destination, "the SSH connection was lost");
             problem
@@ -77,6 +77,6 @@ impl Session {
 
     /// Ends the session. The host undoes an unfinished step.
     pub fn close(&self) {
-        self.connection.input().close();
+        self.connection.input_closer().close();
     }
 }

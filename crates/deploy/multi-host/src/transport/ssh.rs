@@ -27,13 +27,13 @@ use super::{
 };
 use crate::messages::{ProtocolRevision, SessionOptions};
 
-const SHELL: &str = "/bin/sh";
+const SHELL_PATH: &str = "/bin/sh";
 
 /// Maximum number of lines that a login may print.
 const LOGIN_LINES_MAX: usize = 1000;
 /// How long to wait for a host's last output. A `ControlPersist` or a `ProxyCommand` may keep the
 /// pipe open.
-const LAST_LINES_TIMEOUT: Duration = Duration::from_millis(500);
+const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of parallel logins. A jump host starts dropping connections at ten.
 const PARALLEL_LOGINS_MAX: usize = 8;
 
@@ -54,13 +54,13 @@ struct Ssh {
 }
 
 /// The command that opens a session.
-pub fn command(destination: &str, flags: &[&str], opening: &SessionOptions) -> Command {
+pub fn session_command(destination: &str, flags: &[&str], opening: &SessionOptions) -> Command {
     configured_command(&SshConfig::read(destination), flags, opening)
 }
 
 fn configured_command(config: &SshConfig<'_>, flags: &[&str], opening: &SessionOptions) -> Command {
     let mut ssh = Command::new("ssh");
-    ssh.args(config.overrides()).args(flags);
+    ssh.args(config.option_overrides()).args(flags);
     ssh.args([
         "--",
         config.destination,
@@ -148,15 +148,19 @@ pub fn open_all(
             .map(|destination| {
                 let config = SshConfig::read(destination);
                 let ssh = configured_command(&config, &["-T", "-oBatchMode=yes"], opening);
-                Ssh::start(destination, ignoring_ctrl_c(ssh, &config), print)
+                Ssh::start(destination, shield_from_ctrl_c(ssh, &config), print)
             })
             .collect();
         sessions.extend(started.into_iter().map(|session| session?.await_hello()));
     }
     for (session, destination) in sessions.iter_mut().zip(destinations) {
         if session.is_err() && io::stdin().is_terminal() {
-            *session = Ssh::start(destination, command(destination, &["-T"], opening), print)
-                .and_then(Ssh::await_hello);
+            *session = Ssh::start(
+                destination,
+                session_command(destination, &["-T"], opening),
+                print,
+            )
+            .and_then(Ssh::await_hello);
         }
     }
     sessions
@@ -164,7 +168,7 @@ pub fn open_all(
 
 /// Shields `ssh` from the terminal's Ctrl-C, so that it survives to show the rollback. It still
 /// exits when its input closes.
-fn ignoring_ctrl_c(mut ssh: Command, config: &SshConfig<'_>) -> Command {
+fn shield_from_ctrl_c(mut ssh: Command, config: &SshConfig<'_>) -> Command {
     // The client of a `ControlMaster` handles the signal even if it was told to ignore it.
     if config.is_multiplexed_without_prompt() {
         ssh.process_group(0);
@@ -172,12 +176,12 @@ fn ignoring_ctrl_c(mut ssh: Command, config: &SshConfig<'_>) -> Command {
     }
     let path = env::var_os("PATH").unwrap_or_default();
     // Without `ssh`, skip the shell: its exit code would look like a host that lacks `sidecar`.
-    if !Path::new(SHELL).exists()
+    if !Path::new(SHELL_PATH).exists()
         || !env::split_paths(&path).any(|directory| directory.join(ssh.get_program()).exists())
     {
         return ssh;
     }
-    let mut shell = Command::new(SHELL);
+    let mut shell = Command::new(SHELL_PATH);
     shell
         .args(["-c", r#"trap '' INT; exec "$0" "$@""#])
         .arg(ssh.get_program())
@@ -268,7 +272,7 @@ impl Ssh {
         let _ = io::copy(&mut self.output, &mut io::sink());
         let status = self.ssh.wait();
         let mut last_print = Instant::now();
-        while !self.printing.is_finished() && last_print.elapsed() < LAST_LINES_TIMEOUT {
+        while !self.printing.is_finished() && last_print.elapsed() < FINAL_OUTPUT_TIMEOUT {
             // The printing thread holds the lock while it prints, which can take arbitrarily long
             // with a pager.
             if self.login_lines.try_lock().is_err() {
@@ -289,7 +293,7 @@ impl Connection for Ssh {
         Frame::read(&mut self.output)
     }
 
-    fn input(&self) -> Arc<dyn InputCloser> {
+    fn input_closer(&self) -> Arc<dyn InputCloser> {
         self.input.clone()
     }
 }

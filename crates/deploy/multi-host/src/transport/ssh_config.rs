@@ -6,7 +6,7 @@ use sys::subprocess::program_output::run_blocking;
 
 /// Connect timeout and keepalive interval, in seconds. Without them, a dead host takes minutes to
 /// notice.
-const TIMEOUT: u32 = 15;
+const SSH_TIMEOUT_SECONDS: u32 = 15;
 
 pub(super) struct SshConfig<'a> {
     pub(super) destination: &'a str,
@@ -34,16 +34,16 @@ impl<'a> SshConfig<'a> {
     }
 
     /// The options that a session overrides.
-    pub(super) fn overrides(&self) -> Vec<String> {
+    pub(super) fn option_overrides(&self) -> Vec<String> {
         let configured = self
             .get("connecttimeout")
             .and_then(|seconds| seconds.parse().ok());
         let mut options = vec![
             format!(
                 "-oConnectTimeout={}",
-                TIMEOUT.max(configured.unwrap_or_default())
+                SSH_TIMEOUT_SECONDS.max(configured.unwrap_or_default())
             ),
-            format!("-oServerAliveInterval={TIMEOUT}"),
+            format!("-oServerAliveInterval={SSH_TIMEOUT_SECONDS}"),
         ];
         // OpenSSH before 7.6 rejects this option.
         if self.get("remotecommand").is_some() {
@@ -79,7 +79,7 @@ mod tests {
                 settings: format!("port 22\nconnecttimeout {configured}\n"),
             };
             assert_eq!(
-                config.overrides()[0],
+                config.option_overrides()[0],
                 format!("-oConnectTimeout={expected}")
             );
         }

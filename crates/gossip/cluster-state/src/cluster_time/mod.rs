@@ -37,18 +37,18 @@ use sys::text::pluralize;
 /// This host's clock is not corrected while it is within this offset of the cluster's time. The
 /// value is half of how far a timestamp may lie in the future, so that two hosts with opposite
 /// offsets still accept each other's records.
-pub const TOLERANCE: Duration = Duration::from_secs(5 * 60);
+pub const CLOCK_OFFSET_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of peer clocks kept; the oldest sample is evicted first.
 pub const CLOCKS_MAX: usize = 64;
 /// Clocks required for a correction, this host's included, or those of all agents if they are
 /// fewer.
-const QUORUM: usize = 5;
+const CLOCK_QUORUM: usize = 5;
 /// How long to wait for a quorum of clocks. After that, the clocks known so far decide.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time between two readings of the clocks, so that a longer pause is detected.
-const READ_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const CLOCK_READ_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Two readings that are further apart indicate a pause of this process or its machine.
-const PAUSE_MIN: Duration = Duration::from_secs(120);
+const PROCESS_PAUSE_MIN: Duration = Duration::from_secs(120);
 /// How long to ignore peers' clock samples after this process was paused. Messages may have been
 /// queued during the pause, so their clocks are outdated.
 const SAMPLES_IGNORED_AFTER_PAUSE: Duration = Duration::from_secs(30);
@@ -56,16 +56,16 @@ const SAMPLES_IGNORED_AFTER_PAUSE: Duration = Duration::from_secs(30);
 /// A difference of clocks, in nanoseconds.
 type Nanos = i128;
 
-const TOLERANCE_NANOS: Nanos = TOLERANCE.as_nanos().cast_signed();
+const CLOCK_OFFSET_TOLERANCE_NANOS: Nanos = CLOCK_OFFSET_TOLERANCE.as_nanos().cast_signed();
 
 /// The cluster's time may go back by less than this without any record being dropped, because
 /// messages can be delayed by this much.
-const JITTER: Nanos = 5_000_000_000;
+const BACKWARD_JITTER_NANOS: Nanos = 5_000_000_000;
 
 /// Result of reading the clocks.
 #[derive(Debug, Clone, Copy)]
 pub struct ClockReading {
-    /// The current time, within [`TOLERANCE`] of the cluster's.
+    /// The current time, within [`CLOCK_OFFSET_TOLERANCE`] of the cluster's.
     pub now: Now,
     /// Offset from `now` to the cluster's time, against which peers' timestamps are validated.
     pub exact: ClockOffset,
@@ -73,7 +73,7 @@ pub struct ClockReading {
     /// the first reading.
     pub went_back: bool,
     /// How far `now` has jumped relative to the monotonic clock since the last reported jump.
-    /// `None` if less than [`TOLERANCE`].
+    /// `None` if less than [`CLOCK_OFFSET_TOLERANCE`].
     pub moved: Option<ClockOffset>,
     /// Time since the previous reading, if it was unusually long.
     pub paused: Option<Duration>,
@@ -92,7 +92,7 @@ impl ClockOffset {
 
     /// The offset in seconds, rounded towards zero; negative when the other scale is behind.
     pub fn seconds(self) -> i64 {
-        seconds(self.0)
+        whole_seconds(self.0)
     }
 }
 
@@ -133,7 +133,7 @@ struct MonotonicClock {
 }
 
 impl MonotonicClock {
-    fn at(&self, now: Instant) -> Duration {
+    fn elapsed_at(&self, now: Instant) -> Duration {
         let base = self.base.unwrap_or(now);
         now.saturating_duration_since(base) + self.suspended
     }
@@ -148,11 +148,11 @@ impl ClusterClock {
 
     /// Adds a sample: the peer's wall clock showed `theirs` at `now`.
     pub fn add_sample(&mut self, peer: &str, theirs: Timestamp, now: Instant) {
-        let received_at = self.steady.at(now);
+        let received_at = self.steady.elapsed_at(now);
         if received_at < self.samples_ignored_until {
             return;
         }
-        let zero = theirs.as_unix_nanos() - nanos(received_at);
+        let zero = theirs.as_unix_nanos() - duration_to_nanos(received_at);
         self.peers
             .insert(peer.to_owned(), ClockSample { zero, received_at });
         if self.peers.len() > CLOCKS_MAX {
@@ -171,7 +171,7 @@ impl ClusterClock {
     }
 
     /// Whether this peer's clock is known.
-    pub fn knows(&self, peer: &str) -> bool {
+    pub fn has_clock_of(&self, peer: &str) -> bool {
         self.peers.contains_key(peer)
     }
 
@@ -186,17 +186,18 @@ impl ClusterClock {
     pub fn is_disputed(&self) -> bool {
         let clocks = || self.peers.values().map(|sample| sample.zero);
         let spread = clocks().max().zip(clocks().min());
-        self.correction != 0 || spread.is_some_and(|(max, min)| max - min >= TOLERANCE_NANOS)
+        self.correction != 0
+            || spread.is_some_and(|(max, min)| max - min >= CLOCK_OFFSET_TOLERANCE_NANOS)
     }
 
     /// Correction added to this host's wall clock, in seconds, rounded towards zero.
-    pub fn correction(&self) -> i64 {
-        seconds(self.correction)
+    pub fn correction_seconds(&self) -> i64 {
+        whole_seconds(self.correction)
     }
 
     /// Time of the next [`ClusterClock::read`], after the first one.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let mut next = self.steady.last + READ_INTERVAL_MAX;
+        let mut next = self.steady.last + CLOCK_READ_INTERVAL_MAX;
         if let Some(disputed_since) = self.disputed_since.filter(|_| self.needs_more_clocks()) {
             next = next.min(disputed_since + QUORUM_TIMEOUT);
         }
@@ -208,31 +209,32 @@ impl ClusterClock {
     /// included.
     pub fn read(&mut self, own: Now, agents: usize) -> ClockReading {
         self.steady.base.get_or_insert(own.monotonic);
-        let at = self.steady.at(own.monotonic);
+        let at = self.steady.elapsed_at(own.monotonic);
         let pause = at.saturating_sub(self.steady.last);
         self.steady.last = self.steady.last.max(at);
-        let paused = (pause >= PAUSE_MIN).then_some(pause);
+        let paused = (pause >= PROCESS_PAUSE_MIN).then_some(pause);
         if paused.is_some() {
             self.samples_ignored_until = at + SAMPLES_IGNORED_AFTER_PAUSE;
         }
-        let zero = own.wall.as_unix_nanos() - nanos(at);
+        let zero = own.wall.as_unix_nanos() - duration_to_nanos(at);
         self.update_correction(zero, at, agents);
 
         let cluster = zero.saturating_add(self.correction);
         let reference = *self.reference.get_or_insert(cluster);
         let moved = cluster.saturating_sub(reference);
-        let moved = (moved.abs() >= TOLERANCE_NANOS).then_some(ClockOffset(moved));
+        let moved = (moved.abs() >= CLOCK_OFFSET_TOLERANCE_NANOS).then_some(ClockOffset(moved));
         if moved.is_some() {
             self.reference = Some(cluster);
         }
         let exact = self.median.unwrap_or(cluster);
         let judged = self.last_exact.unwrap_or(exact);
         // Records loaded before the first reading have not been validated yet.
-        let back = self.last_exact.is_none() || exact.saturating_add(JITTER) < judged;
+        let back =
+            self.last_exact.is_none() || exact.saturating_add(BACKWARD_JITTER_NANOS) < judged;
         // Ignore small backward steps: they must not invalidate an accepted record, nor add up over
         // time.
         self.last_exact = Some(if back { exact } else { exact.max(judged) });
-        let wall = Timestamp::from_unix_nanos(cluster.saturating_add(nanos(at)));
+        let wall = Timestamp::from_unix_nanos(cluster.saturating_add(duration_to_nanos(at)));
         let monotonic = own.monotonic;
         ClockReading {
             now: Now { wall, monotonic },
@@ -249,15 +251,15 @@ impl ClusterClock {
             // Without peers, the last agreed time continues, unless this host's clock has been set.
             self.disputed_since = None;
             self.median = None;
-            if (own - self.compared).abs() >= TOLERANCE_NANOS {
+            if (own - self.compared).abs() >= CLOCK_OFFSET_TOLERANCE_NANOS {
                 self.correction = 0;
             }
             return;
         }
         let mut clocks: Vec<Nanos> = self.peers.values().map(|sample| sample.zero).collect();
         let current = own.saturating_add(self.correction);
-        let far = |clock: &Nanos| (clock - current).abs() >= TOLERANCE_NANOS;
-        let disputed = clocks.iter().any(far) && clocks.len() + 1 < agents.min(QUORUM);
+        let far = |clock: &Nanos| (clock - current).abs() >= CLOCK_OFFSET_TOLERANCE_NANOS;
+        let disputed = clocks.iter().any(far) && clocks.len() + 1 < agents.min(CLOCK_QUORUM);
         if !disputed {
             self.disputed_since = None;
         } else if at < *self.disputed_since.get_or_insert(at) + QUORUM_TIMEOUT {
@@ -271,8 +273,8 @@ impl ClusterClock {
         // Hysteresis: a corrected clock stays corrected until its offset is below half the
         // tolerance.
         let tolerated = match self.correction {
-            0 => TOLERANCE_NANOS,
-            _ => TOLERANCE_NANOS / 2,
+            0 => CLOCK_OFFSET_TOLERANCE_NANOS,
+            _ => CLOCK_OFFSET_TOLERANCE_NANOS / 2,
         };
         self.correction = if off.abs() < tolerated { 0 } else { off };
     }
@@ -284,11 +286,11 @@ fn lower_median(clocks: &mut [Nanos]) -> Nanos {
     *clocks.select_nth_unstable(middle).1
 }
 
-fn nanos(duration: Duration) -> Nanos {
+fn duration_to_nanos(duration: Duration) -> Nanos {
     duration.as_nanos().cast_signed()
 }
 
-fn seconds(nanos: Nanos) -> i64 {
+fn whole_seconds(nanos: Nanos) -> i64 {
     i64::try_from(nanos / 1_000_000_000).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX })
 }
 
@@ -308,7 +310,7 @@ pub fn humanize_seconds(seconds: u64) -> String {
 }
 
 /// Builds the problem reported when this host's clock differs from other hosts' clocks.
-pub fn problem(summary: String) -> problem::Problem {
+pub fn clock_skew_problem(summary: String) -> problem::Problem {
     problem::Problem::failed("clock", summary)
         .because(
             "this clock or the other hosts' clocks are not synchronized; \

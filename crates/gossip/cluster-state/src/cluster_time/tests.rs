@@ -18,7 +18,7 @@ fn own(base: Instant, at: u64, error: i64) -> Now {
 /// Reads a wall clock that is off by `error` seconds.
 fn wall(at: Duration, error: i64) -> Timestamp {
     let now = 1_800_000_000 + i128::from(error);
-    Timestamp::from_unix_nanos(now * 1_000_000_000 + nanos(at))
+    Timestamp::from_unix_nanos(now * 1_000_000_000 + duration_to_nanos(at))
 }
 
 /// A host with a wall clock that is off, and its view of the cluster's time.
@@ -58,7 +58,7 @@ impl Host {
     /// Returns the remaining error of the host's time, in seconds.
     fn error_left(&mut self) -> i64 {
         let truth = wall(Duration::from_secs(self.at), 0).as_unix_nanos();
-        seconds(self.read().now.wall.as_unix_nanos() - truth)
+        whole_seconds(self.read().now.wall.as_unix_nanos() - truth)
     }
 }
 
@@ -82,7 +82,7 @@ fn majority_of_clocks_wins_in_any_order() {
         host.sample("c", second);
         assert!(!host.clock.needs_more_clocks());
         assert_eq!(host.error_left(), 0);
-        assert_eq!(host.clock.correction(), -error);
+        assert_eq!(host.clock.correction_seconds(), -error);
     }
 }
 
@@ -107,7 +107,7 @@ fn own_clock_step_is_detected_at_once() {
         host.error = error;
         assert_eq!(host.read().moved, None, "the cluster's time goes on");
         assert_eq!(host.error_left(), 0);
-        assert_eq!(host.clock.correction(), -error);
+        assert_eq!(host.clock.correction_seconds(), -error);
     }
 }
 
@@ -153,9 +153,9 @@ fn correction_has_hysteresis_at_the_tolerance() {
         usize::from(moved.is_some())
     });
     assert_eq!(moves.sum::<usize>(), 1);
-    assert_ne!(host.clock.correction(), 0);
+    assert_ne!(host.clock.correction_seconds(), 0);
     host.sample("b", -MINUTE);
-    assert_eq!(host.clock.correction(), 0);
+    assert_eq!(host.clock.correction_seconds(), 0);
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn suspend_is_a_pause_and_not_a_clock_step() {
     assert_eq!(reading.paused, Some(slept + Duration::from_secs(1)));
     assert_eq!(reading.now.wall, now.wall);
     let deadline = host.clock.next_deadline();
-    assert_eq!(deadline, Some(now.monotonic + READ_INTERVAL_MAX));
+    assert_eq!(deadline, Some(now.monotonic + CLOCK_READ_INTERVAL_MAX));
 }
 
 #[test]
@@ -201,10 +201,10 @@ fn oldest_samples_and_lost_members_are_evicted() {
         host.at += 1;
         host.sample(&peer.to_string(), 0);
     }
-    let known = (0..CLOCKS_MAX + 10).filter(|peer| host.clock.knows(&peer.to_string()));
+    let known = (0..CLOCKS_MAX + 10).filter(|peer| host.clock.has_clock_of(&peer.to_string()));
     assert!(known.eq(10..CLOCKS_MAX + 10));
     host.clock.remove_peer("70");
-    assert!(!host.clock.knows("70"));
+    assert!(!host.clock.has_clock_of("70"));
 }
 
 #[test]

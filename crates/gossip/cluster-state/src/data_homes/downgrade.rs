@@ -10,11 +10,14 @@ use std::time::Duration;
 use catalog::{Home, Service};
 
 /// The Docker daemon reports a container's creation time in whole seconds.
-pub(super) const ROUNDING: Duration = Duration::from_secs(1);
+pub(super) const CREATION_TIME_RESOLUTION: Duration = Duration::from_secs(1);
 
 /// Returns the instance on another host that has replaced the home's instance. `records` are the
 /// service's records.
-pub(super) fn successor<'a>(home: &Home, records: &[&'a Service]) -> Option<&'a Service> {
+pub(super) fn find_replacement_instance<'a>(
+    home: &Home,
+    records: &[&'a Service],
+) -> Option<&'a Service> {
     let host = home.host()?;
     let mut running = records
         .iter()
@@ -29,7 +32,7 @@ pub(super) fn successor<'a>(home: &Home, records: &[&'a Service]) -> Option<&'a 
         .filter(|record| record.hostname == host)
         .map(|record| record.updated);
     let last_use = ends.fold(home.decision().since, Ord::max);
-    (is_alone && first.created.plus(ROUNDING) > last_use).then_some(first)
+    (is_alone && first.created.plus(CREATION_TIME_RESOLUTION) > last_use).then_some(first)
 }
 
 #[cfg(test)]
@@ -44,7 +47,7 @@ mod tests {
 
     fn record(host: &str, status: Status, minute: u64) -> Service {
         let mut traits = Tags::default();
-        traits.set_data();
+        traits.set_has_data();
         Service {
             id: host.into(),
             name: "shop/db".into(),
@@ -70,7 +73,9 @@ mod tests {
             now: at(5),
             members: 2,
         };
-        homes.decide("shop/db", Some("old"), occasion).unwrap();
+        homes
+            .record_decision("shop/db", Some("old"), occasion)
+            .unwrap();
         let new = record("new", Status::Alive, 7);
         for (records, is_moved) in [
             (&[&new][..], true),
@@ -81,7 +86,7 @@ mod tests {
             (&[&record("former", Status::Alive, 1)], false),
         ] {
             assert_eq!(
-                successor(homes.get("shop/db").unwrap(), records).is_some(),
+                find_replacement_instance(homes.get("shop/db").unwrap(), records).is_some(),
                 is_moved,
                 "{records:?}"
             );

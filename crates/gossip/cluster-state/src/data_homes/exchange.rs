@@ -110,7 +110,7 @@ impl TableExchange {
         self.stage = match &self.stage {
             Stage::Fetching(_, offered) => {
                 for (_, theirs) in &answers {
-                    table.receive(theirs.as_ref().unwrap_or(offered), seen);
+                    table.merge_peer_table(theirs.as_ref().unwrap_or(offered), seen);
                 }
                 let merged = table.table_to_share(seen);
                 answers.retain(|(_, theirs)| *theirs.as_ref().unwrap_or(offered) != *merged);
@@ -131,7 +131,7 @@ impl TableExchange {
     fn decide_or_finish(&mut self, table: &mut HomesTable, seen: &HomesContext) -> Stage {
         let mut unconfirmed = mem::take(&mut self.unanswered);
         if let Some(decision) = self.decision.take() {
-            return match table.record(&decision, seen) {
+            return match table.record_decision(&decision, seen) {
                 Ok(()) => Stage::Storing,
                 Err(error) => Stage::Finished(Err(error)),
             };

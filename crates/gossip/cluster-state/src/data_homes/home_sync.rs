@@ -25,7 +25,7 @@ use super::{
     observation::HomesContext,
     problems::{full_table_problem, older_agents_problem, unconfirmed_problem},
     sync_schedule::SyncSchedule,
-    table::{HomesTable, homeless_services},
+    table::{HomesTable, services_without_home},
 };
 
 /// Schedules this agent's rounds of syncing the homes table with peers.
@@ -117,7 +117,7 @@ impl HomeSync {
         let now = seen.now.monotonic;
         self.rounds
             .update_members(seen.sync_peers(), &mut self.rng, now);
-        let homeless = homeless_services(&seen.view, table.homes());
+        let homeless = services_without_home(&seen.view, table.homes());
         let moves = table.unrecorded_moves(seen);
         if *table.homes() != self.compared
             || moves != self.moves

@@ -7,7 +7,7 @@ use catalog::{Homes, Timestamp};
 use serde::{Deserialize, Serialize};
 use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile};
 
-pub(crate) const FILE: StateFile = StateFile {
+pub(crate) const HOMES_FILE: StateFile = StateFile {
     name: "homes.json",
     version: 1,
     // Fits a full table with names of maximum length.
@@ -59,7 +59,7 @@ pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHo
         origin.host == name || (origin.address == Some(address) && !origin.is_copy)
     };
     let mut stored = directory
-        .load_json(FILE)
+        .load_json(HOMES_FILE)
         .filter(is_own)
         .unwrap_or_else(|| StoredHomes {
             origin: TableOwner {
@@ -94,10 +94,10 @@ mod tests {
     #[test]
     fn file_is_valid_for_its_writer_after_a_change_of_name_or_address() {
         let path = tempfile::tempdir().unwrap();
-        std::fs::write(path.path().join(FILE.name), VERSION_1).unwrap();
+        std::fs::write(path.path().join(HOMES_FILE.name), VERSION_1).unwrap();
         let directory = StateDirectory::open(path.path(), true);
         let load = |name, last: u8| load(&directory, name, [10, 0, 0, last].into());
-        assert_eq!(FILE.encode(&load("a", 1)), VERSION_1.as_bytes());
+        assert_eq!(HOMES_FILE.encode(&load("a", 1)), VERSION_1.as_bytes());
         assert_eq!(load("renamed", 1), load("a", 1));
         assert_eq!(load("a", 2), load("a", 1));
         assert!(load("clone", 2).homes.is_empty());

@@ -17,7 +17,7 @@ use std::{
 
 use memberlist::Handle;
 use problem::{Problem, Reporter};
-use routes::DATA_COMPONENT;
+use routes::DATA_PROBLEM_COMPONENT;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
@@ -29,13 +29,13 @@ use crate::peer_query::{self, QueryTopic};
 /// How long to look for the original machine. An original that returns later is more likely to be
 /// the outdated one, as after a restore.
 const COPY_CHECK_PERIOD: Duration = Duration::from_secs(600);
-const ASK_INTERVAL: Duration = Duration::from_secs(2);
-const NOTICE_INTERVAL: Duration = Duration::from_secs(10);
+const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const COPY_NOTICE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a member keeps reporting a copy after the copy's last notice.
-const NOTICE_TTL: Duration = Duration::from_secs(60);
+const COPY_NOTICE_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of members to notify. Even if all of them time out, one round must fit into
-/// [`NOTICE_TTL`].
-const NOTIFIED_MAX: usize = 20;
+/// [`COPY_NOTICE_TTL`].
+const NOTIFIED_MEMBERS_MAX: usize = 20;
 
 /// A query in which a host introduces itself. The response says whether the receiver has the same
 /// name.
@@ -58,7 +58,7 @@ impl peer_query::PeerQuery for MachineCopyQuery {
 
 impl MachineCopyQuery {
     /// Returns whether this host is the original of `other`. If `other` is a copy, it is sent to
-    /// `copies_tx` for [`report`].
+    /// `copies_tx` for [`report_machine_copies`].
     pub fn respond(&self, other: Self, copies_tx: &watch::Sender<Option<Self>>) -> bool {
         // On a host with several addresses, the former address still leads to the host itself.
         let is_original = !self.is_copy && other.name == self.name && other.address != self.address;
@@ -80,27 +80,27 @@ impl MachineCopyQuery {
     pub async fn wait_for_original_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
         let found = async {
             while !self.has_original_at(gossip, address).await {
-                sleep(ASK_INTERVAL).await;
+                sleep(COPY_CHECK_INTERVAL).await;
             }
         };
         timeout(COPY_CHECK_PERIOD, found).await.is_ok()
     }
 
     /// Reports that this machine is a copy, both locally and to `members`. Never returns.
-    pub async fn notify(self, gossip: Handle, members: Vec<SocketAddr>) {
+    pub async fn announce_copy(self, gossip: Handle, members: Vec<SocketAddr>) {
         let mut reporter = Reporter::default();
         reporter.set([self.problem()]);
         loop {
-            for member in members.iter().take(NOTIFIED_MAX) {
+            for member in members.iter().take(NOTIFIED_MEMBERS_MAX) {
                 self.has_original_at(&gossip, *member).await;
             }
-            sleep(NOTICE_INTERVAL).await;
+            sleep(COPY_NOTICE_INTERVAL).await;
         }
     }
 
     fn problem(&self) -> Problem {
         let Self { name, address, .. } = self;
-        Problem::failed(DATA_COMPONENT, format!("the machine at {address} is a copy of {name}"))
+        Problem::failed(DATA_PROBLEM_COMPONENT, format!("the machine at {address} is a copy of {name}"))
             .because("it started while the original machine was running, so its data \
                       may be outdated; it is kept out of the cluster")
             .fix(format!(
@@ -111,10 +111,10 @@ impl MachineCopyQuery {
 }
 
 /// Reports the most recent machine copy as a problem, for as long as it keeps sending notices.
-pub async fn report(mut copies_rx: watch::Receiver<Option<MachineCopyQuery>>) {
+pub async fn report_machine_copies(mut copies_rx: watch::Receiver<Option<MachineCopyQuery>>) {
     let mut reporter = Reporter::default();
     loop {
-        match timeout(NOTICE_TTL, copies_rx.changed()).await {
+        match timeout(COPY_NOTICE_TTL, copies_rx.changed()).await {
             Ok(Ok(())) => reporter.set(copies_rx.borrow().as_ref().map(MachineCopyQuery::problem)),
             Ok(Err(_)) => return,
             Err(_) => reporter.set(None),

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     exchange::{Action, TableExchange},
     home_sync::HomeSync,
-    homes_file::{FILE, StoredHomes},
+    homes_file::{HOMES_FILE, StoredHomes},
     observation::HomesContext,
     table::{HomeDecision, HomesQuery, HomesResponse, HomesTable},
 };
@@ -68,7 +68,7 @@ impl HomeManager {
 
     /// Responds to another agent's query for the homes table.
     pub fn respond(&self, question: &HomesQuery) -> HomesResponse {
-        self.step(|table, seen| table.handle_query(question, seen))
+        self.step_and_publish(|table, seen| table.handle_query(question, seen))
     }
 
     /// Makes `host` the home of a service, or forgets the home. Returns the agents that have not
@@ -77,7 +77,7 @@ impl HomeManager {
     ///
     /// # Errors
     /// If the table cannot hold the decision.
-    pub async fn decide(
+    pub async fn set_home(
         &self,
         service: &str,
         host: Option<&str>,
@@ -90,22 +90,24 @@ impl HomeManager {
             reason,
             client,
         };
-        let exchange = self.step(|table, seen| TableExchange::with_decision(decision, table, seen));
-        self.run(exchange).await
+        let exchange = self
+            .step_and_publish(|table, seen| TableExchange::with_decision(decision, table, seen));
+        self.run_exchange(exchange).await
     }
 
     /// Syncs the homes table with the hosts that hold service data. Returns those hosts that are
     /// still members but do not respond, as in the seconds before a failure is detected.
     pub async fn unresponsive_homes(&self) -> Vec<String> {
-        let (homes, mut members) = (self.homes(), self.observe().sync_peers());
+        let (homes, mut members) = (self.homes(), self.current_context().sync_peers());
         members.retain(|member| homes.hosts().any(|(_, host)| host == member.name));
-        let exchange = self.step(|table, seen| TableExchange::with_members(members, table, seen));
-        self.run(exchange).await.unwrap_or_default()
+        let exchange =
+            self.step_and_publish(|table, seen| TableExchange::with_members(members, table, seen));
+        self.run_exchange(exchange).await.unwrap_or_default()
     }
 
     /// Names of the members whose agent version is too old to support homes.
     pub fn older_agents(&self) -> Vec<String> {
-        self.observe().older_agents()
+        self.current_context().older_agents()
     }
 
     /// Keeps the table in sync with peers, and stores it after each change and at `shutdown`.
@@ -114,13 +116,13 @@ impl HomeManager {
         let store = async {
             let mut host_rx = self.host_tx.subscribe();
             while host_rx.changed().await.is_ok() {
-                self.store().await;
+                self.store_table().await;
             }
         };
         let both = async { tokio::join!(compare, store) };
         shutdown.run_until_cancelled(both).await;
         lock(&self.table).origin.stopped = Some(now().wall);
-        self.store().await;
+        self.store_table().await;
     }
 
     /// Stores whether this host has turned out to be a [copy](super::machine_copy).
@@ -130,10 +132,10 @@ impl HomeManager {
             origin.is_copy = is_copy;
             origin.former_address = None;
         }
-        self.store().await;
+        self.store_table().await;
     }
 
-    fn observe(&self) -> HomesContext {
+    fn current_context(&self) -> HomesContext {
         let view = self.views_rx.borrow().clone();
         let members = self.gossip.members_changed().borrow().clone();
         let address = self.host_tx.borrow().address;
@@ -148,9 +150,9 @@ impl HomeManager {
 
     /// Runs one step of a state machine. Publishes the result while holding the lock, so that an
     /// older table is never published after a newer one.
-    fn step<T>(&self, step: impl FnOnce(&mut HomesTable, &HomesContext) -> T) -> T {
+    fn step_and_publish<T>(&self, step: impl FnOnce(&mut HomesTable, &HomesContext) -> T) -> T {
         let mut table = lock(&self.table);
-        let result = step(&mut table, &self.observe());
+        let result = step(&mut table, &self.current_context());
         self.publish(table.homes());
         result
     }
@@ -162,7 +164,7 @@ impl HomeManager {
     }
 
     /// Returns whether the table is on disk, or the agent has no state directory.
-    async fn store(&self) -> bool {
+    async fn store_table(&self) -> bool {
         if self.directory.path().is_none() {
             return true;
         }
@@ -171,7 +173,7 @@ impl HomeManager {
         let Some(current) = lock(&self.table).pending_write(&stored, address) else {
             return true;
         };
-        let is_written = self.directory.save_json(FILE, &current).await;
+        let is_written = self.directory.save_json(HOMES_FILE, &current).await;
         if is_written {
             *stored = current;
         }
@@ -180,7 +182,7 @@ impl HomeManager {
 
     /// Drives `exchange` to completion and returns the result of its [`Action::Finish`]. Only an
     /// exchange with a decision can fail.
-    async fn run(&self, mut exchange: TableExchange) -> Result<Vec<String>, HomeError> {
+    async fn run_exchange(&self, mut exchange: TableExchange) -> Result<Vec<String>, HomeError> {
         let from = self.views_rx.borrow().catalog.hostname.clone();
         loop {
             match exchange.poll() {
@@ -190,13 +192,15 @@ impl HomeManager {
                     let results = results
                         .into_iter()
                         .map(|(member, answer)| (member, answer.ok()));
-                    self.step(|table, seen| {
+                    self.step_and_publish(|table, seen| {
                         exchange.handle_responses(results.collect(), table, seen);
                     });
                 }
                 Action::Store => {
-                    let is_stored = self.store().await;
-                    self.step(|table, seen| exchange.handle_stored(is_stored, table, seen));
+                    let is_stored = self.store_table().await;
+                    self.step_and_publish(|table, seen| {
+                        exchange.handle_stored(is_stored, table, seen)
+                    });
                 }
                 Action::Finish(result) => return result,
             }
@@ -214,16 +218,20 @@ impl HomeManager {
         let mut agreement = HomeSync::new(seed, now().monotonic);
         let mut reporter = Reporter::default();
         loop {
-            if let Some(exchange) = self.step(|table, seen| agreement.handle_timeout(table, seen)) {
-                let unconfirmed = self.run(exchange).await.unwrap_or_default();
-                self.step(|table, seen| agreement.handle_exchanged(&unconfirmed, table, seen));
+            if let Some(exchange) =
+                self.step_and_publish(|table, seen| agreement.handle_timeout(table, seen))
+            {
+                let unconfirmed = self.run_exchange(exchange).await.unwrap_or_default();
+                self.step_and_publish(|table, seen| {
+                    agreement.handle_exchanged(&unconfirmed, table, seen)
+                });
                 self.host_tx
                     .send_if_modified(|host| std::mem::take(&mut host.awaits_homes));
             }
             members_rx.mark_unchanged();
             let view = views_rx.borrow().clone();
             reporter.set(self.problems(&agreement).await);
-            self.step(|table, seen| agreement.handle_change(table, seen));
+            self.step_and_publish(|table, seen| agreement.handle_change(table, seen));
             let is_changed = |next: &Arc<View>| {
                 !Arc::ptr_eq(&next.host.homes, &view.host.homes)
                     || !Arc::ptr_eq(&next.routes.named, &view.routes.named)
@@ -240,7 +248,7 @@ impl HomeManager {
     }
 
     async fn problems(&self, agreement: &HomeSync) -> Vec<Problem> {
-        let (homes, seen) = (self.homes(), self.observe());
+        let (homes, seen) = (self.homes(), self.current_context());
         let needs_lost = !homes.is_empty() && seen.sync_peers().is_empty();
         let lost = if needs_lost {
             self.gossip.lost_members().await

@@ -33,15 +33,17 @@ pub use self::{
 
 #[cfg(test)]
 mod tests {
-    use super::{homes_file::FILE, *};
+    use super::{homes_file::HOMES_FILE, *};
 
     #[test]
     fn files_and_messages_of_released_versions_are_read_and_written() {
-        use sys::release_fixtures::{assert_messages_survive, assert_state_survives, gossip};
-        assert_state_survives(FILE, |directory| {
-            FILE.encode(&homes_file::load(directory, "alpha", [10, 0, 0, 1].into()))
+        use sys::release_fixtures::{
+            assert_messages_survive, assert_state_survives, gossip_messages,
+        };
+        assert_state_survives(HOMES_FILE, |directory| {
+            HOMES_FILE.encode(&homes_file::load(directory, "alpha", [10, 0, 0, 1].into()))
         });
-        assert_messages_survive::<HomesQuery>(gossip("homes-question"));
-        assert_messages_survive::<HomesResponse>(gossip("homes-answer"));
+        assert_messages_survive::<HomesQuery>(gossip_messages("homes-question"));
+        assert_messages_survive::<HomesResponse>(gossip_messages("homes-answer"));
     }
 }

@@ -47,7 +47,7 @@ impl HomesContext {
         older.map(|member| member.name.clone()).collect()
     }
 
-    pub(super) fn cluster(&self) -> Option<String> {
+    pub(super) fn cluster_id(&self) -> Option<String> {
         member_meta::cluster_of(self.hostname(), &self.members).map(|cluster| cluster.to_string())
     }
 }

@@ -2,13 +2,13 @@
 
 use catalog::HomeError;
 use problem::Problem;
-use routes::DATA_COMPONENT;
+use routes::DATA_PROBLEM_COMPONENT;
 use sys::text::format_list;
 
 /// Builds the warning about agents that are too old to support homes.
 pub fn older_agents_problem(hosts: &[String]) -> Problem {
     let what = format!("agents before 0.5.0 run on {}", format_list(hosts));
-    Problem::warning(DATA_COMPONENT, what)
+    Problem::warning(DATA_PROBLEM_COMPONENT, what)
         .because(
             "they do not support job locks or track which host has a service's \
              data, so their clients may reach an outdated copy",
@@ -18,7 +18,7 @@ pub fn older_agents_problem(hosts: &[String]) -> Problem {
 
 pub(super) fn unconfirmed_problem(services: &[&str]) -> Problem {
     let services = format_list(services);
-    Problem::warning(DATA_COMPONENT, format!("no other host confirms that this one is still the home of {services}"))
+    Problem::warning(DATA_PROBLEM_COMPONENT, format!("no other host confirms that this one is still the home of {services}"))
         .because("no other host responds, so local clients use the local data, which may be outdated")
         .fix("if the data was restored elsewhere, stop this copy; otherwise restore the connection, or forget hosts that are gone")
         .run("sidecar members")
@@ -27,7 +27,7 @@ pub(super) fn unconfirmed_problem(services: &[&str]) -> Problem {
 pub(super) fn full_table_problem(homeless: &[(String, String)]) -> Problem {
     let services = format_list(homeless.iter().map(|(service, _)| service));
     Problem::failed(
-        DATA_COMPONENT,
+        DATA_PROBLEM_COMPONENT,
         format!("no home is recorded for {services}"),
     )
     .because(HomeError::Full)

@@ -101,7 +101,7 @@ impl HomesTable {
     /// Responds to another agent's query, after merging the table that it contains, if any.
     pub fn handle_query(&mut self, question: &HomesQuery, seen: &HomesContext) -> HomesResponse {
         if let Some(theirs) = &question.homes {
-            self.receive(theirs, seen);
+            self.merge_peer_table(theirs, seen);
         }
         let own = self.table_to_share(seen);
         let homes = (own.digest() != question.homes_digest).then(|| Homes::clone(&own));
@@ -111,7 +111,7 @@ impl HomesTable {
     /// Returns the table to share with peers. A host that comes from another cluster shares an
     /// empty one until it has received theirs.
     pub(super) fn table_to_share(&self, seen: &HomesContext) -> Arc<Homes> {
-        if self.origin.cluster == seen.cluster() {
+        if self.origin.cluster == seen.cluster_id() {
             self.homes.clone()
         } else {
             Arc::default()
@@ -119,24 +119,24 @@ impl HomesTable {
     }
 
     /// Merges a peer's table, or adopts it if this host comes from another cluster.
-    pub(super) fn receive(&mut self, theirs: &Homes, seen: &HomesContext) {
-        let (mut homes, cluster) = (Homes::clone(&self.homes), seen.cluster());
+    pub(super) fn merge_peer_table(&mut self, theirs: &Homes, seen: &HomesContext) {
+        let (mut homes, cluster) = (Homes::clone(&self.homes), seen.cluster_id());
         if self.origin.cluster == cluster {
             homes.merge(theirs);
         } else {
-            homes.adopt(theirs);
+            homes.merge_on_cluster_join(theirs);
         }
         self.origin.cluster = cluster;
         self.replace(homes);
     }
 
-    pub(super) fn record(
+    pub(super) fn record_decision(
         &mut self,
         decision: &HomeDecision,
         seen: &HomesContext,
     ) -> Result<(), HomeError> {
         if self.homes.is_empty() {
-            self.origin.cluster = seen.cluster();
+            self.origin.cluster = seen.cluster_id();
         }
         let by = match decision.client {
             Some(client) => format!("{client} through {}", seen.hostname()),
@@ -149,7 +149,7 @@ impl HomesTable {
             members: seen.members.len(),
         };
         let mut homes = Homes::clone(&self.homes);
-        homes.decide(&decision.service, decision.host.as_deref(), occasion)?;
+        homes.record_decision(&decision.service, decision.host.as_deref(), occasion)?;
         self.replace(homes);
         Ok(())
     }
@@ -163,7 +163,7 @@ impl HomesTable {
 
     /// Records the data homes that can be determined without an operator.
     pub(super) fn make_automatic_decisions(&mut self, seen: &HomesContext) {
-        self.follow_rename(seen);
+        self.apply_host_rename(seen);
         for (service, host) in self.unrecorded_moves(seen) {
             self.record_unless_full(service, host, HomeReason::Move, seen);
         }
@@ -185,12 +185,12 @@ impl HomesTable {
             reason,
             client: None,
         };
-        let _ = self.record(&decision, seen);
+        let _ = self.record_decision(&decision, seen);
     }
 
     /// After this host is renamed, updates the entries that name it as a service's home, since its
     /// volumes stay with it.
-    fn follow_rename(&mut self, seen: &HomesContext) {
+    fn apply_host_rename(&mut self, seen: &HomesContext) {
         let own = seen.hostname();
         let former = mem::replace(&mut self.origin.host, own.to_owned());
         let namesake = seen.member(&former);
@@ -215,15 +215,17 @@ impl HomesTable {
             return Vec::new();
         }
         let all = || view.catalog.services().map(AsRef::as_ref);
-        let copies = all().filter(|record| !record.is_tombstone() && homes.excludes(record));
+        let copies =
+            all().filter(|record| !record.is_tombstone() && homes.excludes_from_routing(record));
         let moves = copies.filter_map(|copy: &Service| {
             let records: Vec<_> = all().filter(|record| record.name == copy.name).collect();
-            let successor = downgrade::successor(homes.get(&copy.name)?, &records)?;
+            let successor = downgrade::find_replacement_instance(homes.get(&copy.name)?, &records)?;
             // A current agent on the new host would have recorded a real data move. So unless an
             // older agent ran there, someone ran `up` on the wrong host.
             let had_older_agent = if *successor.hostname == *view.catalog.hostname {
                 let time = downgrade.as_ref()?;
-                (time.start.minus(downgrade::ROUNDING)..time.end).contains(&successor.created)
+                (time.start.minus(downgrade::CREATION_TIME_RESOLUTION)..time.end)
+                    .contains(&successor.created)
             } else {
                 older.contains(&successor.hostname)
             };
@@ -233,7 +235,7 @@ impl HomesTable {
     }
 
     fn record_first_homes(&mut self, seen: &HomesContext) {
-        for (service, host) in homeless_services(&seen.view, &self.homes) {
+        for (service, host) in services_without_home(&seen.view, &self.homes) {
             // Skip hosts with an older agent: its `sidecar compose` would move the data without
             // updating the homes table.
             if !seen.member(&host).is_some_and(supports_homes) {
@@ -254,7 +256,7 @@ impl HomesTable {
 
 /// Returns the services with data that have no recorded home, each with the host that it is
 /// currently routed to.
-pub(super) fn homeless_services(view: &View, homes: &Homes) -> Vec<(String, String)> {
+pub(super) fn services_without_home(view: &View, homes: &Homes) -> Vec<(String, String)> {
     let named = view.routes.named.iter();
     // The view may predate an operator's command to forget this service's home.
     let is_homeless =

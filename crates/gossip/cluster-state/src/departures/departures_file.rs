@@ -12,7 +12,7 @@ use crate::join::known_members::KnownMembers;
 /// Maximum total size of the instance records in the file, and in a response to a peer.
 const INSTANCES_BYTES_MAX: usize = 2 << 20;
 
-pub(crate) const FILE: StateFile = StateFile {
+pub(crate) const DEPARTURES_FILE: StateFile = StateFile {
     name: "departed.json",
     // Version 1 is a JSON list, which has no place for a version number. A later version must be an
     // object.
@@ -32,13 +32,13 @@ pub fn load(
     if !members.is_same_host {
         return Vec::new();
     }
-    let stored = directory.load_json(FILE);
-    restore(stored.unwrap_or_default(), &members.lost(), now)
+    let stored = directory.load_json(DEPARTURES_FILE);
+    retain_known_members(stored.unwrap_or_default(), &members.lost_members(), now)
 }
 
 /// Keeps only the departed hosts that are also in the stored member list. That list is discarded
 /// when this host may have moved to another cluster.
-fn restore(
+fn retain_known_members(
     mut stored: Vec<DepartedHost>,
     members: &[LostMember],
     now: Timestamp,
@@ -117,7 +117,7 @@ mod tests {
             lost("known", Some(5)),
             lost("older", Some(100)),
         ];
-        let restored = restore(stored, &members, now);
+        let restored = retain_known_members(stored, &members, now);
         let [first, older] = restored.as_slice() else {
             panic!("{restored:?}");
         };
@@ -132,8 +132,8 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(FILE, |directory| {
-            encode(directory.load_json(FILE).unwrap())
+        sys::release_fixtures::assert_state_survives(DEPARTURES_FILE, |directory| {
+            encode(directory.load_json(DEPARTURES_FILE).unwrap())
         });
     }
 }

@@ -20,14 +20,14 @@ use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_pcg::Pcg64Mcg;
 use routes::View;
 use serde::{Deserialize, Serialize};
-use sys::{files::state_file::StateDirectory, task::blocking};
+use sys::{files::state_file::StateDirectory, task::run_blocking_work};
 use tokio::{
     sync::{mpsc, watch},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
-use self::departures_file::FILE;
+use self::departures_file::DEPARTURES_FILE;
 use crate::{
     member_meta::{self, Feature, Kind, MemberMeta},
     peer_query::{self, QueryTopic},
@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// Delay after a change, so that further changes are batched and peers notice the same death.
-const CHANGE_DELAY: Duration = Duration::from_secs(1);
+const SYNC_DELAY_AFTER_CHANGE: Duration = Duration::from_secs(1);
 /// Interval between comparisons with a peer while a host is dead, or after a failed comparison.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(30);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,7 +44,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const REAPPEAR_TIMEOUT: Duration = Duration::from_secs(30);
 /// Average number of agents that, after a host dies, query the member that precedes it in name
 /// order (and so probed it most often). More would exhaust that member's connections.
-const PREDECESSOR_QUERIERS: f64 = 32.0;
+const PREDECESSOR_QUERIES_PER_DEATH: f64 = 32.0;
 
 /// Query with the sender's list of departed hosts, without their instances.
 #[derive(Debug, Serialize, Deserialize)]
@@ -91,7 +91,7 @@ impl Departures {
         // Deaths are only taken from responses, because those include the instances.
         departed.retain(|host| {
             let own = snapshot.departed.get(&*host.name);
-            !host.is_dead() && is_valid(host) && own.is_none_or(|own| host.supersedes(own))
+            !host.is_dead() && has_valid_name(host) && own.is_none_or(|own| host.supersedes(own))
         });
         if !departed.is_empty() {
             // On failure, send no response, so the peer knows that its list was not merged.
@@ -105,7 +105,11 @@ impl Departures {
 
     /// Sends a list to these members and merges their responses. Returns the names of those that
     /// did not respond.
-    async fn compare(&self, members: Vec<Member>, departed: Vec<DepartedHost>) -> Vec<String> {
+    async fn sync_with_members(
+        &self,
+        members: Vec<Member>,
+        departed: Vec<DepartedHost>,
+    ) -> Vec<String> {
         let (from, question) = (
             self.snapshot().hostname.clone(),
             DeparturesQuery { departed },
@@ -116,7 +120,7 @@ impl Departures {
         {
             match answer {
                 Ok(mut hosts) => {
-                    hosts.retain(is_valid);
+                    hosts.retain(has_valid_name);
                     self.send_command(WriterCommand::MergeDeparted(hosts)).await;
                 }
                 Err(_) => unanswered.push(member.name),
@@ -137,7 +141,7 @@ impl Departures {
 
     /// Declares that a dead host is gone for good: all agents treat it like one that has left.
     /// Returns the agents that have not confirmed this.
-    pub async fn forget(&self, dead: &DepartedHost) -> Vec<String> {
+    pub async fn forget_dead_host(&self, dead: &DepartedHost) -> Vec<String> {
         // This host's clock may be behind that of the agent that last heard from the dead host.
         let since = now()
             .wall
@@ -159,7 +163,7 @@ impl Departures {
         if !applied {
             return vec![snapshot.hostname.to_string()];
         }
-        self.compare(self.other_agents(), departed_without_instances(&snapshot))
+        self.sync_with_members(self.other_agents(), departed_without_instances(&snapshot))
             .await
     }
 
@@ -186,15 +190,15 @@ impl Departures {
             let next_change = async {
                 let is_changed = |view: &Arc<View>| !view.catalog.departed.ptr_eq(&stored);
                 let has_writer = views_rx.wait_for(is_changed).await.is_ok();
-                sleep(CHANGE_DELAY).await;
+                sleep(SYNC_DELAY_AFTER_CHANGE).await;
                 has_writer
             };
             is_running = shutdown.run_until_cancelled(next_change).await == Some(true);
             let current = self.snapshot().departed.clone();
             if current != stored {
                 let hosts = Vec::from_iter(current.values().map(|host| DepartedHost::clone(host)));
-                let content = blocking(move || departures_file::encode(hosts)).await;
-                directory.save_async(FILE, content).await;
+                let content = run_blocking_work(move || departures_file::encode(hosts)).await;
+                directory.save_async(DEPARTURES_FILE, content).await;
             }
             stored = current;
         }
@@ -205,7 +209,7 @@ impl Departures {
         let mut members_rx = self.gossip.members_changed();
         let (mut compared, mut is_informed) = (Vec::new(), false);
         loop {
-            sleep(CHANGE_DELAY).await;
+            sleep(SYNC_DELAY_AFTER_CHANGE).await;
             // Merging an empty list removes the expired departed-host entries.
             if !self.snapshot().departed.is_empty() {
                 self.send_command(WriterCommand::MergeDeparted(Vec::new()))
@@ -219,7 +223,7 @@ impl Departures {
                 let partner = choose_peer(self.other_agents(), new_death, started, &mut rng);
                 is_informed = match partner {
                     Some(member) => self
-                        .compare(vec![member], departed_without_instances(&snapshot))
+                        .sync_with_members(vec![member], departed_without_instances(&snapshot))
                         .await
                         .is_empty(),
                     None => false,
@@ -300,7 +304,7 @@ impl Departures {
 }
 
 /// Whether an entry received from a peer has a valid member name.
-fn is_valid(host: &DepartedHost) -> bool {
+fn has_valid_name(host: &DepartedHost) -> bool {
     (1..=NAME_BYTES_MAX).contains(&host.name.len())
 }
 
@@ -346,7 +350,7 @@ fn choose_peer(
             && MemberMeta::parse(&member.meta).supports(Feature::Departures)
     });
     if let Some(dead) = new_death
-        && rng.random::<f64>() * (agents.len() as f64) < PREDECESSOR_QUERIERS
+        && rng.random::<f64>() * (agents.len() as f64) < PREDECESSOR_QUERIES_PER_DEATH
     {
         let before = agents.iter().rfind(|member| member.name < *dead);
         return before.or_else(|| agents.last()).cloned();
@@ -395,8 +399,8 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_survive, gossip};
-        assert_messages_survive::<DeparturesQuery>(gossip("departed-question"));
-        assert_messages_survive::<Vec<DepartedHost>>(gossip("departed-answer"));
+        use sys::release_fixtures::{assert_messages_survive, gossip_messages};
+        assert_messages_survive::<DeparturesQuery>(gossip_messages("departed-question"));
+        assert_messages_survive::<Vec<DepartedHost>>(gossip_messages("departed-answer"));
     }
 }

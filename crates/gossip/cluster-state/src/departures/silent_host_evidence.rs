@@ -25,7 +25,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBED_HOSTS_MAX: usize = 64;
 
 /// Probes the dead hosts that are still in their grace period, until the catalog writer task exits.
-pub async fn watch(departures: Departures, is_expelled: impl Fn(&str) -> bool) {
+pub async fn probe_silent_hosts(departures: Departures, is_expelled: impl Fn(&str) -> bool) {
     let mut views_rx = departures.views_rx.clone();
     let has_silent = |view: &Arc<View>| !view.catalog.silent.is_empty();
     while views_rx.wait_for(has_silent).await.is_ok() {
@@ -81,7 +81,7 @@ fn instance_port(host: &SilentHost) -> Option<SocketAddr> {
         .iter()
         .flat_map(|instance| instance.public_ports());
     let port = ports.find(|port| {
-        port.is_offered()
+        port.is_routable()
             && port.protocol() == Some(Protocol::Tcp)
             && Service::address_of(port) == Some(ip)
     })?;

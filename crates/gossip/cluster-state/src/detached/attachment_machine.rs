@@ -6,11 +6,11 @@
 //! | any | all reports of a round are successes | member |
 //! | any | some reports are successes | partly reachable |
 //! | member, partly reachable | no report is a success | doubtful |
-//! | doubtful | another round fails; rounds must fail for [`OUTAGE_MIN`] if a peer has ever reached this address | detached |
+//! | doubtful | another round fails; rounds must fail for [`OUTAGE_BEFORE_DETACH_MIN`] if a peer has ever reached this address | detached |
 //! | partly reachable, doubtful | no member can be asked | member |
 //! | doubtful, detached | a lost member reports a success, see [`super::path_search`] | partly reachable |
 //! | detached | it gets its first instance, and pings used to arrive | doubtful |
-//! | detached | the catalog is stale, and a host connects or [`STALE_MAX`] passes | member |
+//! | detached | the catalog is stale, and a host connects or [`STALE_CATALOG_TIME_MAX`] passes | member |
 //! | detached | no member can test it, and a backoff of [`REJOIN_BACKOFF`] has passed | member |
 //!
 //! A host detaches only on positive evidence: peers that it can reach report that they cannot
@@ -36,31 +36,33 @@ use super::{
 };
 use crate::{
     attachment_state::Attachment::{self, Detached, Doubtful, Member, PartlyReachable},
-    reachability::{AnnouncedEndpoint, ReachReport, Reports, endpoints, has_instances},
+    reachability::{
+        AnnouncedEndpoint, ReachReport, ReportsByPeer, announced_endpoints, has_instances,
+    },
 };
 
 /// Interval between observations: in the `Member` state, and in any other state.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-const CHECK_INTERVAL_UNREACHABLE: Duration = Duration::from_millis(500);
+const OBSERVE_INTERVAL: Duration = Duration::from_secs(2);
+const OBSERVE_INTERVAL_UNREACHABLE: Duration = Duration::from_millis(500);
 /// Time between test rounds: while everything is reachable, and after a failure. Polling is needed
 /// because no event signals recovery.
-const ROUND_INTERVAL: Duration = Duration::from_secs(90);
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const TEST_ROUND_INTERVAL: Duration = Duration::from_secs(90);
+const TEST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of peers asked after a change or a failure, and before this host detaches. One peer is
 /// enough to confirm an earlier result.
 const PEERS_PER_ROUND: usize = 3;
 const PEERS_BEFORE_DETACH: usize = 8;
 /// How long all tests must fail before a previously reachable host detaches. A new host detaches
 /// after two failed tests.
-const OUTAGE_MIN: Duration = Duration::from_secs(30);
+const OUTAGE_BEFORE_DETACH_MIN: Duration = Duration::from_secs(30);
 /// How long a host stays detached without a response from any member.
-const STALE_MAX: Duration = Duration::from_secs(60);
+const STALE_CATALOG_TIME_MAX: Duration = Duration::from_secs(60);
 /// Backoff between trial attempts to rejoin gossip while no member can test this host. The members
 /// log each failed attempt.
 const REJOIN_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(300), Duration::from_secs(24 * 3600));
 /// Maximum number of peers remembered as having reached this host.
-const REACHED_BY_MAX: usize = 256;
+const REMEMBERED_PEERS_MAX: usize = 256;
 
 /// An action that [`AttachmentMachine`] asks its driver to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,7 +78,7 @@ pub enum Action {
     /// Exchange member tables with a host that can reach this one.
     Join(SocketAddr),
     /// Publish these reports, replacing the previous ones.
-    Publish(Reports),
+    Publish(ReportsByPeer),
 }
 
 /// Why a reachability test was requested.
@@ -103,7 +105,7 @@ struct TestRound {
     /// Whether the round asks only a single peer, to confirm the last result.
     is_routine: bool,
     outstanding: usize,
-    reports: Reports,
+    reports: ReportsByPeer,
 }
 
 /// State machine that derives this host's [`Attachment`] from reachability tests.
@@ -121,7 +123,7 @@ pub struct AttachmentMachine {
     /// round.
     tested: Option<TestTargets>,
     at_last_round: ProbeCounts,
-    reports: Reports,
+    reports: ReportsByPeer,
     round_ended: Instant,
     pause: Duration,
 
@@ -149,7 +151,7 @@ impl AttachmentMachine {
             round_number: 0,
             tested: None,
             at_last_round: ProbeCounts::default(),
-            reports: Reports::new(),
+            reports: ReportsByPeer::new(),
             round_ended: now,
             pause: Duration::ZERO,
             reached_by: BTreeSet::new(),
@@ -175,17 +177,17 @@ impl AttachmentMachine {
     /// Time of the next call to [`AttachmentMachine::handle_timeout`].
     pub fn poll_timeout(&self) -> Instant {
         match self.attachment {
-            Member => self.seen_at + CHECK_INTERVAL,
-            _ => self.seen_at + CHECK_INTERVAL_UNREACHABLE,
+            Member => self.seen_at + OBSERVE_INTERVAL,
+            _ => self.seen_at + OBSERVE_INTERVAL_UNREACHABLE,
         }
     }
 
     /// Handles a new observation, and starts the tests that are due.
     pub fn handle_timeout(&mut self, seen: AttachmentContext, now: Instant) {
         let is_called = seen.counts.exchanges != self.seen.counts.exchanges;
-        self.observe(seen, now);
-        if self.attachment == Detached && self.must_attach(is_called, now) {
-            self.start_over(Member, now);
+        self.update_context(seen, now);
+        if self.attachment == Detached && self.must_rejoin_gossip(is_called, now) {
+            self.reset_to(Member, now);
         } else if self.round.is_none() {
             self.start_round_if_due(now);
         }
@@ -206,7 +208,7 @@ impl AttachmentMachine {
         report: Option<ReachReport>,
         now: Instant,
     ) {
-        let report = report.filter(|report| self.seen.accepts(&peer, report));
+        let report = report.filter(|report| self.seen.is_report_valid(&peer, report));
         match (purpose, &mut self.round) {
             (TestPurpose::Round(number), Some(round)) if number == self.round_number => {
                 round.outstanding -= 1;
@@ -224,7 +226,7 @@ impl AttachmentMachine {
         }
     }
 
-    fn observe(&mut self, seen: AttachmentContext, now: Instant) {
+    fn update_context(&mut self, seen: AttachmentContext, now: Instant) {
         if seen.address != self.seen.address {
             self.reached_by.clear();
             self.reports.clear();
@@ -239,9 +241,9 @@ impl AttachmentMachine {
     }
 
     /// Whether a detached host must rejoin gossip without a successful test.
-    fn must_attach(&self, is_called: bool, now: Instant) -> bool {
+    fn must_rejoin_gossip(&self, is_called: bool, now: Instant) -> bool {
         match self.stale_since {
-            Some(since) => is_called || now >= since.max(self.since) + STALE_MAX,
+            Some(since) => is_called || now >= since.max(self.since) + STALE_CATALOG_TIME_MAX,
             None => now >= self.since + self.trial_after && !self.seen.is_testable_when_detached(),
         }
     }
@@ -253,33 +255,34 @@ impl AttachmentMachine {
         }
         self.note_success(&peer.name);
         if !self.attachment.receives_gossip() {
-            self.start_over(PartlyReachable, now);
+            self.reset_to(PartlyReachable, now);
         }
         self.actions.push_back(Action::Join(peer.address));
     }
 
     /// Changes the attachment without a round, and drops the results of the rounds so far.
-    fn start_over(&mut self, attachment: Attachment, now: Instant) {
+    fn reset_to(&mut self, attachment: Attachment, now: Instant) {
         self.round = None;
         self.tested = None;
         self.reports.clear();
         self.set_attachment(attachment, now);
-        self.actions.push_back(Action::Publish(Reports::new()));
+        self.actions
+            .push_back(Action::Publish(ReportsByPeer::new()));
     }
 
     fn start_round_if_due(&mut self, now: Instant) {
         let catalog = &self.seen.catalog;
         let subjects = Some(TestTargets {
             address: self.seen.address,
-            endpoints: endpoints(catalog, &catalog.hostname),
+            endpoints: announced_endpoints(catalog, &catalog.hostname),
             has_instances: self.seen.has_instances(),
         });
         let is_same = self.tested == subjects;
         let is_accused = self.seen.counts.refutations != self.at_last_round.refutations;
         let pause = match (is_same, is_accused) {
             // Instances may change constantly, so keep a minimum delay.
-            (false, _) => self.pause.min(CHECK_INTERVAL / 2),
-            (true, true) => self.pause.min(RETRY_INTERVAL),
+            (false, _) => self.pause.min(OBSERVE_INTERVAL / 2),
+            (true, true) => self.pause.min(TEST_RETRY_INTERVAL),
             (true, false) => self.pause,
         };
         if now >= self.round_ended + pause {
@@ -299,14 +302,14 @@ impl AttachmentMachine {
             outstanding: peers.len(),
             peers,
             is_routine,
-            reports: Reports::new(),
+            reports: ReportsByPeer::new(),
         });
         self.end_round_if_complete(now);
     }
 
     /// Returns the peers for the next round. Equally suitable members are used round-robin.
     fn choose_peers(&self, is_routine: bool) -> Vec<Peer> {
-        let mut peers = Vec::from_iter(self.seen.testers(self.attachment == Detached));
+        let mut peers = Vec::from_iter(self.seen.reachability_testers(self.attachment == Detached));
         let first = self.round_number.checked_rem(peers.len());
         peers.rotate_left(first.unwrap_or_default());
         let is_needed = |peer: &Peer| {
@@ -371,21 +374,21 @@ impl AttachmentMachine {
         let is_flawless = !self.reports.is_empty() && !self.has_unreachable_instances();
         self.round_ended = now;
         self.pause = match (before, self.attachment) {
-            (_, Member) if is_flawless => ROUND_INTERVAL,
+            (_, Member) if is_flawless => TEST_ROUND_INTERVAL,
             (_, Member) if !has_asked => Duration::ZERO,
             // Back off: the same instances are still unreachable, and testing each one costs
             // packets.
             (_, Member) if round.is_routine => {
-                (3 * self.pause).clamp(RETRY_INTERVAL, ROUND_INTERVAL)
+                (3 * self.pause).clamp(TEST_RETRY_INTERVAL, TEST_ROUND_INTERVAL)
             }
-            (Member, Doubtful) if self.reached_by.is_empty() => CHECK_INTERVAL,
-            _ => RETRY_INTERVAL,
+            (Member, Doubtful) if self.reached_by.is_empty() => OBSERVE_INTERVAL,
+            _ => TEST_RETRY_INTERVAL,
         };
     }
 
     /// Whether `reports` confirm the last result: a peer reaches the gossip address, and it reports
     /// unreachable instances if and only if the stored reports do.
-    fn is_confirmed_by(&self, reports: &Reports) -> bool {
+    fn is_confirmed_by(&self, reports: &ReportsByPeer) -> bool {
         let has_none = !self.has_unreachable_instances();
         let mut reports = reports.values();
         reports.any(|report| report.is_success() && report.instances.is_empty() == has_none)
@@ -397,7 +400,7 @@ impl AttachmentMachine {
     }
 
     /// Replaces the stored reports with the relevant reports of a round.
-    fn record_reports(&mut self, reports: Reports) {
+    fn record_reports(&mut self, reports: ReportsByPeer) {
         let is_one_way = self.seen.counts.show_one_way_path(&self.at_last_ping);
         self.reports = reports.clone();
         if self.attachment != Detached {
@@ -427,7 +430,7 @@ impl AttachmentMachine {
     }
 
     fn note_success(&mut self, peer: &str) {
-        if self.reached_by.len() >= REACHED_BY_MAX {
+        if self.reached_by.len() >= REMEMBERED_PEERS_MAX {
             self.reached_by.pop_last();
         }
         self.reached_by.insert(peer.to_owned());
@@ -454,7 +457,7 @@ impl AttachmentMachine {
         let has_success = self.reports.values().any(ReachReport::is_success);
         let has_failure = !self.reports.values().all(ReachReport::is_success);
         let may_be_detached = !self.seen.has_instances() || self.is_one_way;
-        let is_lasting = self.reached_by.is_empty() || now >= self.since + OUTAGE_MIN;
+        let is_lasting = self.reached_by.is_empty() || now >= self.since + OUTAGE_BEFORE_DETACH_MIN;
         match self.attachment {
             _ if has_success && has_failure => PartlyReachable,
             _ if has_success => Member,

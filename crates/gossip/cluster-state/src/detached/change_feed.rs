@@ -63,7 +63,7 @@ impl ChangeFeed {
     }
 
     /// See [`memberlist::Delegate::long_poll`].
-    pub(crate) fn hold(&self, request: &Bytes) -> Option<BoxFuture<'_, bool>> {
+    pub(crate) fn hold_long_poll(&self, request: &Bytes) -> Option<BoxFuture<'_, bool>> {
         let position = FeedPosition::from_request(request)?;
         Some(Box::pin(async move {
             // A follower would mistake a starting agent's incomplete catalog for the cluster's.
@@ -142,7 +142,7 @@ fn position_of(catalog: &Snapshot, members: u64, gossip: &Handle) -> FeedPositio
         root: catalog.digest.root(),
         version: catalog.version,
         members,
-        keys: gossip.key_changes(),
+        keys: gossip.key_change_count(),
     }
 }
 
@@ -187,7 +187,7 @@ fn changed_records<'a>(base: &Snapshot, current: &'a Snapshot) -> Option<Vec<&'a
 
 #[cfg(test)]
 mod tests {
-    use catalog::{Author, CatalogState, ExpiryPolicy};
+    use catalog::{CatalogState, ExpiryPolicy, RecordAuthor};
 
     use super::*;
 
@@ -198,7 +198,7 @@ mod tests {
             now.wall
         );
         let record = json::decode_service(record.as_bytes()).unwrap();
-        state.apply(record, Author::Peer, now).unwrap();
+        state.apply(record, RecordAuthor::Peer, now).unwrap();
     }
 
     #[test]
@@ -225,7 +225,7 @@ mod tests {
 
         state.member_down("b", now());
         assert_eq!(changed_records(&second, state.snapshot()), Some(Vec::new()));
-        state.forget_others("a", now());
+        state.forget_other_hosts("a", now());
         assert_eq!(changed_records(&second, state.snapshot()), None);
     }
 }

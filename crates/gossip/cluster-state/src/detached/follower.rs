@@ -29,14 +29,14 @@ use tokio::{
 };
 use tracing::debug;
 
-use crate::detached::source_selection::{Candidates, FetchProtocol, SourceSelector};
+use crate::detached::source_selection::{FetchProtocol, SourceCandidates, SourceSelector};
 use crate::{
     attachment_state::Attachment,
     detached::change_feed::LONG_POLL_TIMEOUT,
     join::{KeyRenewal, RenewalOutcome},
     member_meta,
-    peer_query::{malformed, timed_out},
-    sync::anti_entropy::{FeedPosition, Message, MessageHeader, TableComparison},
+    peer_query::{malformed_response_error, timeout_error},
+    sync::anti_entropy::{FeedPosition, MemberTableComparison, Message, MessageHeader},
     writer::{WriterCommand, now, suspend::boot_time},
 };
 
@@ -52,17 +52,17 @@ const FAILOVER_GRACE: Duration = Duration::from_secs(1);
 const WHOLE_STATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two full resyncs caused by differing catalogs. Catalogs can differ
 /// permanently because of limits or clocks.
-const REPAIR_INTERVAL_MIN: Duration = Duration::from_secs(30);
+const FULL_RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(30);
 /// Delay after a reply with changes, and the extra delay per member if the reply included the
 /// member table.
 const POLL_DELAY: Duration = Duration::from_millis(50);
 const POLL_DELAY_PER_MEMBER: Duration = Duration::from_millis(3);
 /// How often to fetch gossip keys from members that do not report key changes, in seconds.
-const KEY_INTERVAL_SECONDS: u64 = 60;
+const KEY_FETCH_INTERVAL_SECONDS: u64 = 60;
 /// Backoff after failed requests.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(3));
 /// Longest sleep before rechecking the clock, because timers stop during a suspend.
-const CLOCK_INTERVAL: Duration = Duration::from_millis(500);
+const CLOCK_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Keeps the catalog of this host current while others cannot reach it.
 pub struct Follower {
@@ -113,11 +113,11 @@ impl Follower {
         let current_until = Mutex::default();
         loop {
             let is_reached = *attachment_rx.borrow_and_update() == Attachment::Member;
-            self.publish(*lock(&current_until));
+            self.publish_freshness(*lock(&current_until));
             tokio::select! {
                 changed = attachment_rx.changed() => if changed.is_err() { return },
-                () = self.follow(&current_until), if !is_reached => {}
-                () = self.expire(&current_until), if !is_reached => {}
+                () = self.follow_members(&current_until), if !is_reached => {}
+                () = self.mark_stale_on_expiry(&current_until), if !is_reached => {}
             }
         }
     }
@@ -127,41 +127,42 @@ impl Follower {
     }
 
     /// Returns the digest root of a member that has the same records as this host.
-    fn expected_root(&self) -> u64 {
+    fn expected_digest_root(&self) -> u64 {
         let catalog = self.view_rx.borrow().catalog.clone();
         match self.is_detached() {
-            true => catalog.root_of_others(),
+            true => catalog.digest_root_of_other_hosts(),
             false => catalog.digest.root(),
         }
     }
 
     /// Publishes whether the catalog is current, if the replies so far are valid `until` this time.
-    fn publish(&self, until: Duration) {
+    fn publish_freshness(&self, until: Duration) {
         let is_current = self.attachment_rx.borrow().receives_gossip() || boot_time() < until;
         self.is_current_tx
             .send_if_modified(|was| std::mem::replace(was, is_current) != is_current);
     }
 
-    async fn expire(&self, current_until: &Mutex<Duration>) {
+    async fn mark_stale_on_expiry(&self, current_until: &Mutex<Duration>) {
         loop {
-            sleep(CLOCK_INTERVAL).await;
-            self.publish(*lock(current_until));
+            sleep(CLOCK_RECHECK_INTERVAL).await;
+            self.publish_freshness(*lock(current_until));
         }
     }
 
-    async fn follow(&self, current_until: &Mutex<Duration>) {
+    async fn follow_members(&self, current_until: &Mutex<Duration>) {
         let (mut choice, mut retries) = (SourceSelector::default(), RETRY_BACKOFF);
         let mut repair_from = Duration::ZERO;
         loop {
             let seeds = self.gossip.seeds().await;
             let chosen = choice.choose(self.candidates(), &seeds, &mut rand::rng());
             if let Some((address, protocol)) = chosen {
-                let mut source = FollowedMember::new(address, protocol, self.expected_root());
+                let mut source =
+                    FollowedMember::new(address, protocol, self.expected_digest_root());
                 loop {
-                    let step = self.step(&mut source, current_until, &mut repair_from);
+                    let step = self.poll_member_once(&mut source, current_until, &mut repair_from);
                     if let Err(error) = step.await {
                         debug!(member = %address, %error, "cannot fetch changes");
-                        if error.suggests_other_keys() {
+                        if error.suggests_key_mismatch() {
                             self.fetch_keys(address).await;
                         }
                         break;
@@ -177,13 +178,13 @@ impl Follower {
         }
     }
 
-    fn candidates(&self) -> Candidates {
+    fn candidates(&self) -> SourceCandidates {
         let us = self.view_rx.borrow().catalog.hostname.clone();
-        Candidates::new(&us, &self.gossip.members(), &self.unreaching_rx.borrow())
+        SourceCandidates::new(&us, &self.gossip.members(), &self.unreaching_rx.borrow())
     }
 
     /// Fetches and applies one reply, and sleeps until the next request is due.
-    async fn step(
+    async fn poll_member_once(
         &self,
         source: &mut FollowedMember,
         current_until: &Mutex<Duration>,
@@ -199,11 +200,11 @@ impl Follower {
         if is_same || is_whole || *self.is_current_tx.borrow() {
             let until = source.current_until(asked_at);
             *lock(current_until) = until;
-            self.publish(until);
+            self.publish_freshness(until);
         }
         self.update_keys(source).await;
         let pause = self.next_poll_delay(source, before, asked_at);
-        source.repair_if_due(is_same, repair_from);
+        source.request_full_resync_if_due(is_same, repair_from);
         sleep_until(boot_time() + pause).await;
         Ok(())
     }
@@ -227,7 +228,7 @@ impl Follower {
         if source.protocol != FetchProtocol::Feed || source.position == before {
             // Avoid a busy loop if a member replies immediately without changes. If it held the
             // request, the interval has already passed.
-            (asked_at + source.interval()).saturating_sub(boot_time())
+            (asked_at + source.idle_reply_interval()).saturating_sub(boot_time())
         } else if source.position.members != before.members {
             // Every membership change resends the whole table, so large clusters batch more changes
             // per reply.
@@ -248,7 +249,7 @@ impl Follower {
             // Check the timeout first: a reply that was queued while this host was suspended is
             // outdated.
             biased;
-            () = sleep_until(boot_time() + within) => Err(timed_out()),
+            () = sleep_until(boot_time() + within) => Err(timeout_error()),
             Ok(()) = advertise_rx.changed() => Err(JoinError::new(JoinErrorKind::Unreachable, "this host has another address")),
             state = self.fetch(source) => state,
         }
@@ -262,10 +263,10 @@ impl Follower {
             source.position,
         );
         if source.protocol == FetchProtocol::Roots {
-            let (records, members) = (self.expected_root(), Some(position.members));
+            let (records, members) = (self.expected_digest_root(), Some(position.members));
             let root = Message::Root { records, members }.encode(&head);
-            let (reply, _) = self.gossip.fetch(source.address, root).await?;
-            let members = TableComparison::Same;
+            let (reply, _) = self.gossip.fetch_state(source.address, root).await?;
+            let members = MemberTableComparison::Same;
             if Message::decode(&reply).is_ok_and(|(_, reply)| reply == Message::Same { members }) {
                 return Ok(reply);
             }
@@ -280,7 +281,7 @@ impl Follower {
                 .into();
             request = Message::Follow { position, host_key }.encode(&head);
         }
-        let (state, members) = self.gossip.fetch(source.address, request).await?;
+        let (state, members) = self.gossip.fetch_state(source.address, request).await?;
         source.position.members = members.unwrap_or(position.members);
         Ok(state)
     }
@@ -321,7 +322,7 @@ impl FollowedMember {
     }
 
     /// Returns the time between two replies while nothing changes.
-    fn interval(&self) -> Duration {
+    fn idle_reply_interval(&self) -> Duration {
         match self.protocol {
             FetchProtocol::Feed | FetchProtocol::Roots => LONG_POLL_TIMEOUT,
             FetchProtocol::WholeState => WHOLE_STATE_INTERVAL,
@@ -333,15 +334,15 @@ impl FollowedMember {
     fn current_until(&self, asked_at: Duration) -> Duration {
         // A long transfer, or a suspend before the merge, does not make the content any newer.
         let answered = boot_time().min(asked_at + LONG_POLL_TIMEOUT + REPLY_TIMEOUT);
-        answered + self.interval() + REPLY_TIMEOUT + FAILOVER_GRACE
+        answered + self.idle_reply_interval() + REPLY_TIMEOUT + FAILOVER_GRACE
     }
 
     /// Makes the next request ask for all records if the catalogs have differed twice in a row, but
     /// not before `repair_from`.
-    fn repair_if_due(&mut self, is_same: bool, repair_from: &mut Duration) {
+    fn request_full_resync_if_due(&mut self, is_same: bool, repair_from: &mut Duration) {
         self.mismatches = if is_same { 0 } else { self.mismatches + 1 };
         if self.mismatches > 1 && boot_time() >= *repair_from {
-            *repair_from = boot_time() + REPAIR_INTERVAL_MIN;
+            *repair_from = boot_time() + FULL_RESYNC_INTERVAL_MIN;
             // A random root matches no catalog, which forces a full reply.
             self.position.root = rand::random();
             self.position.version = 0;
@@ -369,10 +370,10 @@ impl FollowedMember {
             }
             // An agent that was suspended for too long sends an empty state.
             (FetchProtocol::Roots | FetchProtocol::WholeState, _) if !state.is_empty() => {
-                self.position.keys = boot_time().as_secs() / KEY_INTERVAL_SECONDS;
+                self.position.keys = boot_time().as_secs() / KEY_FETCH_INTERVAL_SECONDS;
                 Ok(true)
             }
-            _ => Err(malformed()),
+            _ => Err(malformed_response_error()),
         }
     }
 }
@@ -380,6 +381,6 @@ impl FollowedMember {
 /// Sleeps until `time`, measured since boot.
 async fn sleep_until(time: Duration) {
     while let Some(rest) = time.checked_sub(boot_time()) {
-        sleep(rest.min(CLOCK_INTERVAL)).await;
+        sleep(rest.min(CLOCK_RECHECK_INTERVAL)).await;
     }
 }

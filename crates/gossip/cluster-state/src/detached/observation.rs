@@ -70,7 +70,7 @@ impl AttachmentContext {
 
     /// Whether a report is about the present address, and from the asked host. The address of a
     /// lost member may belong to another host by now, or the host to another cluster.
-    pub(super) fn accepts(&self, peer: &Peer, report: &ReachReport) -> bool {
+    pub(super) fn is_report_valid(&self, peer: &Peer, report: &ReachReport) -> bool {
         let is_same_host = |tester: &Tester| {
             let own = Tester::from_catalog(&self.catalog, &self.members);
             tester.name == peer.name && tester.shares_cluster_with(&own)
@@ -94,7 +94,7 @@ impl AttachmentContext {
 
     /// Returns the members that can test this host, starting with its successor by name, so that
     /// requests are spread evenly.
-    pub(super) fn testers(&self, is_detached: bool) -> impl Iterator<Item = Peer> {
+    pub(super) fn reachability_testers(&self, is_detached: bool) -> impl Iterator<Item = Peer> {
         let us = &*self.catalog.hostname;
         let first = self.members.partition_point(|member| *member.name < *us);
         let (before, after) = self.members.split_at(first);
@@ -111,7 +111,7 @@ impl AttachmentContext {
     }
 
     pub(super) fn is_testable_when_detached(&self) -> bool {
-        self.testers(true).next().is_some()
+        self.reachability_testers(true).next().is_some()
     }
 }
 

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use super::observation::{AttachmentContext, Peer};
 
 /// Maximum number of hosts asked per search.
-const PEERS_MAX: usize = 8;
+const PEERS_PER_SEARCH_MAX: usize = 8;
 /// Time between searches while services are out of reach, and otherwise.
-const URGENT_INTERVAL: Duration = Duration::from_secs(4);
-const INTERVAL: Duration = Duration::from_secs(20);
+const URGENT_SEARCH_INTERVAL: Duration = Duration::from_secs(4);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Schedules the path searches.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ impl PathSearch {
         is_reached: bool,
         now: Instant,
     ) -> Vec<Peer> {
-        let Some(interval) = interval(seen, is_reached) else {
+        let Some(interval) = search_interval(seen, is_reached) else {
             return Vec::new();
         };
         let mut lost = Vec::from_iter(&seen.lost);
@@ -48,12 +48,12 @@ impl PathSearch {
             address: lost.addr,
         });
         // Members in a stale member table may have detached in the meantime.
-        let outdated = seen.testers(true).filter(|_| !seen.is_current);
+        let outdated = seen.reachability_testers(true).filter(|_| !seen.is_current);
         let mut peers = Vec::from_iter(lost.chain(outdated));
         peers.retain(|peer| peer.address != seen.address && !seen.ran_other_software(&peer.name));
         let first = self.next.checked_rem(peers.len()).unwrap_or_default();
         peers.rotate_left(first);
-        peers.truncate(PEERS_MAX);
+        peers.truncate(PEERS_PER_SEARCH_MAX);
         self.next = first + peers.len();
         self.last = Some(now);
         peers
@@ -61,14 +61,14 @@ impl PathSearch {
 }
 
 /// Returns the time between searches; `None` if this host has no reason for one.
-fn interval(seen: &AttachmentContext, is_reached: bool) -> Option<Duration> {
+fn search_interval(seen: &AttachmentContext, is_reached: bool) -> Option<Duration> {
     let is_alone = seen.members.len() == 1;
     if is_alone || !seen.is_current || !is_reached && seen.has_instances() {
-        return Some(URGENT_INTERVAL);
+        return Some(URGENT_SEARCH_INTERVAL);
     }
     // The dead member may have been the link between two parts of the cluster. Only the smaller
     // part needs to search.
     let has_dead = seen.lost.iter().any(|lost| !lost.has_left);
     let is_minority = seen.members.len() <= seen.lost.len();
-    (!is_reached || has_dead && is_minority).then_some(INTERVAL)
+    (!is_reached || has_dead && is_minority).then_some(SEARCH_INTERVAL)
 }

@@ -20,14 +20,15 @@ use crate::{
     attachment_state::Attachment,
     member_meta, peer_query,
     reachability::{
-        ReachQuery, ReachReport, Reports, evaluate_reports, has_instances,
+        ReachQuery, ReachReport, ReportsByPeer, evaluate_reports, has_instances,
         problems::for_detached_host, unreachable_instances,
     },
     status::ClusterStatus,
 };
 
 /// Pending test requests: those of one round, plus those of searches that have not timed out yet.
-type Requests<'a> = FuturesUnordered<BoxFuture<'a, (Peer, TestPurpose, Option<ReachReport>)>>;
+type PendingTestRequests<'a> =
+    FuturesUnordered<BoxFuture<'a, (Peer, TestPurpose, Option<ReachReport>)>>;
 
 /// Requests reachability tests from peers, and applies the results.
 #[derive(Debug)]
@@ -51,13 +52,13 @@ pub struct ReachProber {
 impl ReachProber {
     /// Drives the [`AttachmentMachine`] state machine until the future is dropped.
     pub async fn run(self) {
-        let mut decision = AttachmentMachine::new(self.observe().await, Instant::now());
-        let mut requests = Requests::new();
+        let mut decision = AttachmentMachine::new(self.current_context().await, Instant::now());
+        let mut requests = PendingTestRequests::new();
         loop {
             tokio::select! {
                 () = sleep_until(decision.poll_timeout().into()) => {
                     self.publish_identity();
-                    decision.handle_timeout(self.observe().await, Instant::now());
+                    decision.handle_timeout(self.current_context().await, Instant::now());
                 }
                 Some((peer, purpose, report)) = requests.next() => {
                     decision.handle_report(peer, purpose, report, Instant::now());
@@ -65,17 +66,19 @@ impl ReachProber {
             }
             while let Some(action) = decision.poll() {
                 match action {
-                    Action::Ask(peer, purpose) => requests.push(Box::pin(self.ask(peer, purpose))),
+                    Action::Ask(peer, purpose) => {
+                        requests.push(Box::pin(self.request_test(peer, purpose)))
+                    }
                     Action::Follow(members) => drop(self.unreaching_tx.send_replace(members)),
                     Action::Change(attachment) => self.apply_attachment(attachment).await,
                     Action::Join(address) => self.gossip.join_once(address),
-                    Action::Publish(reports) => self.publish(&reports),
+                    Action::Publish(reports) => self.publish_reports(&reports),
                 }
             }
         }
     }
 
-    async fn observe(&self) -> AttachmentContext {
+    async fn current_context(&self) -> AttachmentContext {
         let lost = self.gossip.lost_members().await;
         let stats = self.gossip.stats();
         AttachmentContext {
@@ -97,7 +100,7 @@ impl ReachProber {
         SocketAddr::new(*self.advertise_rx.borrow(), self.gossip.local_addr().port())
     }
 
-    async fn ask(
+    async fn request_test(
         &self,
         peer: Peer,
         purpose: TestPurpose,
@@ -135,7 +138,7 @@ impl ReachProber {
         });
     }
 
-    fn publish(&self, reports: &Reports) {
+    fn publish_reports(&self, reports: &ReportsByPeer) {
         let catalog = self.view_rx.borrow().catalog.clone();
         let mut reachability = evaluate_reports(reports, &catalog.hostname, self.own_address());
         let mut instances = unreachable_instances(reports);

@@ -19,16 +19,16 @@ pub enum FetchProtocol {
 }
 
 /// A host that may be followed.
-pub type Candidate = (SocketAddr, FetchProtocol);
+pub type SourceCandidate = (SocketAddr, FetchProtocol);
 
 /// The members that may be followed.
 #[derive(Debug)]
-pub struct Candidates {
-    all: Vec<Candidate>,
-    suitable: Vec<Candidate>,
+pub struct SourceCandidates {
+    all: Vec<SourceCandidate>,
+    suitable: Vec<SourceCandidate>,
 }
 
-impl Candidates {
+impl SourceCandidates {
     /// Collects the members other than `us`. If any of them are `preferred`, only those are
     /// suitable.
     pub fn new(us: &str, members: &[Member], preferred: &[SocketAddr]) -> Self {
@@ -43,7 +43,7 @@ impl Candidates {
             };
             Some((member.addr, protocol))
         }));
-        let is_preferred = |(address, _): &Candidate| preferred.contains(address);
+        let is_preferred = |(address, _): &SourceCandidate| preferred.contains(address);
         let mut suitable = all.clone();
         if all.iter().any(is_preferred) {
             suitable.retain(is_preferred);
@@ -59,9 +59,9 @@ pub struct SourceSelector {
     /// Number of sources selected since the last reply.
     attempts: u32,
     /// The largest member list that the current source has reported.
-    known: Vec<Candidate>,
+    known: Vec<SourceCandidate>,
     /// A member that the last source lost contact with; it is tried next.
-    witness: Option<Candidate>,
+    witness: Option<SourceCandidate>,
 }
 
 impl SourceSelector {
@@ -70,10 +70,10 @@ impl SourceSelector {
     /// may be outdated.
     pub fn choose(
         &mut self,
-        members: Candidates,
+        members: SourceCandidates,
         seeds: &[SocketAddr],
         rng: &mut impl Rng,
-    ) -> Option<Candidate> {
+    ) -> Option<SourceCandidate> {
         self.attempts = self.attempts.saturating_add(1);
         // Try the member that the last source lost contact with. Do not check that member's losses
         // in turn: this host would alternate between the halves of a split cluster.
@@ -106,8 +106,8 @@ impl SourceSelector {
     /// Handles the member list after a reply from `source`. Returns whether to keep following it.
     pub fn should_keep(
         &mut self,
-        source: Candidate,
-        members: Candidates,
+        source: SourceCandidate,
+        members: SourceCandidates,
         rng: &mut impl Rng,
     ) -> bool {
         self.attempts = 1;
@@ -127,7 +127,7 @@ impl SourceSelector {
 
 /// Whether one of `members` is a better source: it has a better protocol, or the current source is
 /// not among them.
-fn has_better_source((address, protocol): Candidate, members: &[Candidate]) -> bool {
+fn has_better_source((address, protocol): SourceCandidate, members: &[SourceCandidate]) -> bool {
     let is_missing = members.iter().all(|(other, _)| *other != address);
     let mut protocols = members.iter().map(|(_, protocol)| *protocol);
     protocols.any(|other| is_missing || other < protocol)
@@ -139,14 +139,14 @@ mod tests {
 
     use super::*;
 
-    fn member(number: u8, protocol: FetchProtocol) -> Candidate {
+    fn member(number: u8, protocol: FetchProtocol) -> SourceCandidate {
         (([10, 0, 0, number], 7946).into(), protocol)
     }
 
-    fn members(count: u8) -> Candidates {
+    fn members(count: u8) -> SourceCandidates {
         let all = Vec::from_iter((0..count).map(|number| member(number, FetchProtocol::Feed)));
         let suitable = all.clone();
-        Candidates { all, suitable }
+        SourceCandidates { all, suitable }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Author, CatalogState, MemberKind, Snapshot, json};
+use catalog::{CatalogState, MemberKind, RecordAuthor, Snapshot, json};
 use memberlist::{ClusterId, LostMember, Membership, NodeState, wire::message::Versions};
 
 use super::*;
@@ -34,7 +34,7 @@ fn member(number: u8, cluster: &str) -> memberlist::Member {
         meta: meta.encode().unwrap(),
         incarnation: 1,
         state: NodeState::Alive,
-        versions: Versions::OURS,
+        versions: Versions::SUPPORTED,
         silent_since: None,
     }
 }
@@ -47,7 +47,7 @@ fn catalog(number: u8, has_instances: bool) -> Arc<Snapshot> {
             now().wall
         );
         let record = json::decode_service(record.as_bytes()).unwrap();
-        state.apply(record, Author::Own, now()).unwrap();
+        state.apply(record, RecordAuthor::Own, now()).unwrap();
     }
     Arc::new(state.snapshot().clone())
 }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Drain, HostDrain};
 
-const FILE: StateFile = StateFile {
+const DRAINS_FILE: StateFile = StateFile {
     name: "drains.json",
     version: 1,
     // A drain takes a few hundred bytes.
@@ -48,7 +48,7 @@ pub struct WriteStatus {
 /// Loads the drains that the previous agent stored. Returns `None` if there is no readable file.
 /// Blocks.
 pub fn load(directory: &StateDirectory) -> Option<StoredDrains> {
-    directory.load_json(FILE)
+    directory.load_json(DRAINS_FILE)
 }
 
 /// Stores each change until `shutdown`, and publishes its revision in `written_tx`. The revision is
@@ -61,7 +61,7 @@ pub async fn persist_changes(
 ) {
     while changed_or_shutdown(&mut kept_rx, &shutdown).await {
         let kept = kept_rx.borrow_and_update().clone();
-        let is_saved = directory.save_json(FILE, &kept).await;
+        let is_saved = directory.save_json(DRAINS_FILE, &kept).await;
         let revision = kept.revision;
         written_tx.send_replace(WriteStatus { revision, is_saved });
     }
@@ -90,7 +90,7 @@ mod tests {
         assert_eq!(load(&directory), None);
         let content = r#"{"drains":[{"hostname":"h","id":"1","until":null},{"hostname":"h","id":"2","until":"2026-02-03T09:15:27.5Z"}]}"#;
         for content in [content, r#"{"drains":[],"host":{"until":null}}"#] {
-            fs::write(path.path().join(FILE.name), content).unwrap();
+            fs::write(path.path().join(DRAINS_FILE.name), content).unwrap();
             let kept = load(&directory).unwrap();
             assert_eq!(serde_json::to_string(&kept).unwrap(), content);
         }
@@ -106,7 +106,7 @@ mod tests {
             "[]",
             r#"{"drains":[{"hostname":"h","id":"1","until":"noon"}]}"#,
         ] {
-            fs::write(path.path().join(FILE.name), content).unwrap();
+            fs::write(path.path().join(DRAINS_FILE.name), content).unwrap();
             assert_eq!(load(&directory), None, "{content}");
         }
     }
@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(FILE, |directory| {
-            FILE.encode(&load(directory).unwrap())
+        sys::release_fixtures::assert_state_survives(DRAINS_FILE, |directory| {
+            DRAINS_FILE.encode(&load(directory).unwrap())
         });
     }
 }

@@ -24,7 +24,7 @@ use problem::{Code, Problem};
 use serde::{Deserialize, Serialize};
 use sys::{backoff::Backoff, text::format_timestamp_millis};
 
-use crate::cluster_time::{ClockOffset, TOLERANCE};
+use crate::cluster_time::{CLOCK_OFFSET_TOLERANCE, ClockOffset};
 
 /// Identity of an instance: host and ID.
 pub type InstanceKey = (String, String);
@@ -37,7 +37,7 @@ const UNDRAIN_STEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Durat
 const UNDRAIN_ROUNDS_MAX: u8 = 6;
 /// A drain from a previous run ends if its instance is not found within this time: the Docker
 /// daemon may start long after the agent.
-const UNCLAIMED_TIMEOUT: Duration = Duration::from_secs(3600);
+const RESTORED_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time after startup for peers or NTP to correct the clock. Until then, a stored drain that
 /// appears long expired is kept.
 const CLOCK_SETTLE_TIME: Duration = Duration::from_secs(120);
@@ -77,7 +77,7 @@ pub struct HostDrain {
 
 impl HostDrain {
     /// Returns the reminder for an operator who has forgotten the drain.
-    pub(super) fn problem(self) -> Problem {
+    pub(super) fn reminder_problem(self) -> Problem {
         let end = match self.until {
             Some(time) => format_timestamp_millis(time),
             None => "it is undrained".to_owned(),
@@ -118,7 +118,7 @@ impl ActiveDrain {
     fn remaining(&self, now: Now) -> Option<Duration> {
         let until = self.until?;
         Some(match self.clock_settles_at {
-            Some(at) if now.wall.since(until) > TOLERANCE => {
+            Some(at) if now.wall.since(until) > CLOCK_OFFSET_TOLERANCE => {
                 at.saturating_duration_since(now.monotonic)
             }
             _ => until.since(now.wall),
@@ -176,7 +176,7 @@ impl Drains {
             let key = (drain.hostname, drain.id);
             drains.start(key.clone(), drain.until, now);
             if let Some(drain) = drains.active.get_mut(&key) {
-                drain.unclaimed_until = Some(now.monotonic + UNCLAIMED_TIMEOUT);
+                drain.unclaimed_until = Some(now.monotonic + RESTORED_DRAIN_TIMEOUT);
                 drain.clock_settles_at = Some(now.monotonic + CLOCK_SETTLE_TIME);
             }
         }
@@ -207,7 +207,7 @@ impl Drains {
     }
 
     /// Whether this instance has a drain of its own.
-    pub(super) fn has(&self, key: &InstanceKey) -> bool {
+    pub(super) fn has_drain(&self, key: &InstanceKey) -> bool {
         self.active.contains_key(key)
     }
 
@@ -219,18 +219,18 @@ impl Drains {
     }
 
     /// The drain of the whole host.
-    pub(super) fn host(&self) -> Option<HostDrain> {
+    pub(super) fn host_drain(&self) -> Option<HostDrain> {
         self.host.map(|drain| HostDrain { until: drain.until })
     }
 
     /// Starts or ends the drain of the whole host, or replaces its end.
-    pub(super) fn set_host(&mut self, drain: Option<HostDrain>, now: Now) {
+    pub(super) fn set_host_drain(&mut self, drain: Option<HostDrain>, now: Now) {
         self.host = drain.map(|drain| ActiveDrain::new(drain.until, now));
         self.changed = true;
     }
 
     /// Restores the stored drain of the whole host.
-    pub(super) fn restore_host(&mut self, stored: Option<HostDrain>, now: Now) {
+    pub(super) fn restore_host_drain(&mut self, stored: Option<HostDrain>, now: Now) {
         self.host = stored.map(|drain| ActiveDrain {
             clock_settles_at: Some(now.monotonic + CLOCK_SETTLE_TIME),
             ..ActiveDrain::new(drain.until, now)
@@ -238,7 +238,7 @@ impl Drains {
     }
 
     /// Whether the timeout of the host's drain has passed.
-    pub(super) fn is_host_due(&self, now: Now) -> bool {
+    pub(super) fn is_host_drain_expired(&self, now: Now) -> bool {
         self.host.and_then(|drain| drain.remaining(now)) == Some(Duration::ZERO)
     }
 
@@ -258,7 +258,7 @@ impl Drains {
 
     /// Restores the drain of a newly found instance that the cluster lists as draining.
     pub(super) fn restore(&mut self, key: &InstanceKey, now: Now) {
-        if self.restores_from_records && !self.has(key) && !self.returns.contains_key(key) {
+        if self.restores_from_records && !self.has_drain(key) && !self.returns.contains_key(key) {
             self.start(key.clone(), None, now);
         }
     }
@@ -382,7 +382,7 @@ mod tests {
         assert_eq!(drains.take_due(now(100)).0, [key("1")]);
         // This drain has ended, so a record of the cluster does not restore it.
         drains.restore(&key("1"), now(101));
-        assert!(!drains.has(&key("1")));
+        assert!(!drains.has_drain(&key("1")));
     }
 
     #[test]
@@ -393,7 +393,7 @@ mod tests {
         assert_eq!(drains.next_deadline(), Some(now(3700).monotonic));
         assert_eq!(drains.take_due(now(3700)).0, [key("1")]);
         assert_eq!(drains.next_deadline(), None);
-        assert!(drains.has(&key("2")));
+        assert!(drains.has_drain(&key("2")));
     }
 
     #[test]
@@ -434,7 +434,7 @@ mod tests {
         let kept = stored("localhost", "1", None);
         let mut drains = Drains::new(Some(vec![kept]), now(100));
         drains.mark_found(&key("1"));
-        assert!(drains.has(&key("1")));
+        assert!(drains.has_drain(&key("1")));
         assert_eq!((drains.list().len(), drains.next_deadline()), (1, None));
     }
 

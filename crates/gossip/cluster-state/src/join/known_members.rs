@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use crate::join::seeds::Seed;
 use crate::member_meta;
 
-const FILE: StateFile = StateFile {
+const MEMBERS_FILE: StateFile = StateFile {
     name: "members.json",
     version: 1,
     // Fits 768 members with names of maximum length.
@@ -41,7 +41,7 @@ const FILE: StateFile = StateFile {
 /// and to those that left. Reaching any live or failed one is enough to find all others.
 const MEMBERS_MAX: usize = 256;
 /// Maximum number of seed lists for which a cluster identity is stored.
-const IDENTITIES_MAX: usize = 4;
+const CLUSTER_IDENTITIES_MAX: usize = 4;
 /// Delay before a write, to batch changes, and minimum time between two writes while the cluster ID
 /// is unchanged.
 const WRITE_DELAY: Duration = Duration::from_millis(300);
@@ -122,28 +122,28 @@ impl KnownMembers {
 
     /// Loads the file in `directory`, as the previous agent left it.
     pub fn load(&mut self, directory: &StateDirectory) {
-        let stored = directory.load_json(FILE);
+        let stored = directory.load_json(MEMBERS_FILE);
         if let Some(stored) = stored {
-            self.adopt(&stored);
+            self.adopt_stored(&stored);
         }
     }
 
     /// Removes the file of a host that has left its cluster for another one. The seeds may be the
     /// same. Blocks.
-    pub fn forget(directory: &StateDirectory) {
+    pub fn delete_file(directory: &StateDirectory) {
         if let Some(path) = directory.path() {
             // If removal fails, the members listed in the file will reject this host.
-            let _ = fs::remove_file(path.join(FILE.name));
+            let _ = fs::remove_file(path.join(MEMBERS_FILE.name));
         }
     }
 
     /// Continues the state of the previous agent without a file, as simulated hosts do.
-    pub fn inherit(&mut self, previous: &Self) {
-        self.adopt(&previous.written);
+    pub fn inherit_from(&mut self, previous: &Self) {
+        self.adopt_stored(&previous.written);
     }
 
     /// Takes the parts of the previous agent's state that are valid for this host and its settings.
-    fn adopt(&mut self, stored: &MembersFile) {
+    fn adopt_stored(&mut self, stored: &MembersFile) {
         let own = &mut self.written;
         let Some((name, ip)) = &own.host else { return };
         let is_copy = stored
@@ -192,7 +192,7 @@ impl KnownMembers {
     }
 
     /// Returns the members known to the previous agent, as lost members to reconnect to.
-    pub fn lost(&self) -> Vec<LostMember> {
+    pub fn lost_members(&self) -> Vec<LostMember> {
         let now = unix_time();
         let members = self.written.members.iter().map(|entry| (entry, false));
         let left = self.written.left.iter().map(|entry| (entry, true));
@@ -225,7 +225,7 @@ impl KnownMembers {
                 .is_some();
             let members = members_rx.borrow_and_update().clone();
             if self.update(&members, gossip.lost_members().await) {
-                state.save_json(FILE, &self.written).await;
+                state.save_json(MEMBERS_FILE, &self.written).await;
             }
             // The next agent must know the cluster ID and whether there are peers, so changes to
             // these are urgent.
@@ -286,7 +286,7 @@ impl KnownMembers {
             let identities = &mut self.written.identities;
             identities.retain(|entry| entry.seeds != seeds);
             identities.insert(0, IdentityEntry { seeds, cluster });
-            identities.truncate(IDENTITIES_MAX);
+            identities.truncate(CLUSTER_IDENTITIES_MAX);
         }
         self.written != before
     }
@@ -313,8 +313,8 @@ mod tests {
     }
 
     fn write(directory: &std::path::Path, stored: &KnownMembers) {
-        let content = FILE.encode(&stored.written);
-        FILE.write(directory, &content, None).unwrap();
+        let content = MEMBERS_FILE.encode(&stored.written);
+        MEMBERS_FILE.write(directory, &content, None).unwrap();
     }
 
     fn lost(name: &str, failed: Option<u64>) -> LostMember {
@@ -330,15 +330,15 @@ mod tests {
     fn members_are_restored_only_with_the_same_seeds() {
         let directory = tempfile::tempdir().unwrap();
         let mut stored = load(&directory, "one");
-        assert_eq!(stored.lost(), []);
+        assert_eq!(stored.lost_members(), []);
         assert!(stored.update(&[], vec![lost("a", None), lost("b", Some(100))]));
         assert!(!stored.update(&[], vec![lost("a", None), lost("b", Some(170))]));
         write(directory.path(), &stored);
-        let restored = load(&directory, "one").lost();
+        let restored = load(&directory, "one").lost_members();
         assert_eq!(restored[0], lost("a", None));
         let failed = restored[1].failed.unwrap().as_secs();
         assert!((100..110).contains(&failed), "{failed}");
-        assert_eq!(load(&directory, "two").lost(), [], "other seeds");
+        assert_eq!(load(&directory, "two").lost_members(), [], "other seeds");
     }
 
     #[test]
@@ -351,7 +351,7 @@ mod tests {
         };
         assert!(stored.update(&[], vec![lost("a", None), left]));
         write(directory.path(), &stored);
-        let restored = load(&directory, "one").lost();
+        let restored = load(&directory, "one").lost_members();
         assert_eq!(restored[0], lost("a", None));
         assert!(restored[1].has_left && restored[1].name == "b");
         assert!(!stored.written.members.contains_key("b"));
@@ -363,9 +363,9 @@ mod tests {
         let future = r#"{"version":2,"cluster":"default","seeds":["one:7946"],
         "members":{"a":{"address":"10.0.0.2:7946"},"me":{"address":"10.0.0.1:7946"}}}"#;
         for content in ["", "{}", "[]", r#"{"version":2,"members":[]}"#, future] {
-            fs::write(directory.path().join(FILE.name), content).unwrap();
+            fs::write(directory.path().join(MEMBERS_FILE.name), content).unwrap();
             let stored = load(&directory, "one");
-            assert_eq!(stored.lost(), [], "{content}");
+            assert_eq!(stored.lost_members(), [], "{content}");
         }
     }
 
@@ -392,7 +392,7 @@ mod tests {
         store(&directory, "wrong", "b2");
         let corrected = load(&directory, "right");
         assert_eq!(corrected.membership().cluster, ClusterId::parse("a1"));
-        assert_eq!(corrected.lost(), []);
+        assert_eq!(corrected.lost_members(), []);
         assert_eq!(corrected.outsiders, [lost("a", None).addr]);
     }
 
@@ -403,7 +403,7 @@ mod tests {
         for (name, host, members) in [("clone", 9, 0), ("me", 9, 2), ("renamed", 1, 2)] {
             let stored = load_at(&directory, "one", name, host);
             assert_eq!(
-                (stored.membership().cluster, stored.lost().len()),
+                (stored.membership().cluster, stored.lost_members().len()),
                 (None, members),
                 "{name}"
             );
@@ -415,17 +415,17 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let content = r#"{"version":1,"cluster":"default","seeds":["one:7946"],
         "members":{"a":{"address":"10.0.0.2:7946"},"me":{"address":"10.0.0.1:7946"}}}"#;
-        fs::write(directory.path().join(FILE.name), content).unwrap();
+        fs::write(directory.path().join(MEMBERS_FILE.name), content).unwrap();
         let stored = load(&directory, "one");
         assert!(stored.is_same_host && stored.had_peers());
-        assert_eq!(stored.lost()[0], lost("a", None));
+        assert_eq!(stored.lost_members()[0], lost("a", None));
         assert!(!load_at(&directory, "one", "clone", 9).is_same_host);
     }
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(FILE, |directory| {
-            FILE.encode(&directory.load_json::<MembersFile>(FILE).unwrap())
+        sys::release_fixtures::assert_state_survives(MEMBERS_FILE, |directory| {
+            MEMBERS_FILE.encode(&directory.load_json::<MembersFile>(MEMBERS_FILE).unwrap())
         });
     }
 }

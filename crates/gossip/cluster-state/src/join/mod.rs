@@ -31,7 +31,7 @@ const RETRY_INTERVAL_ALONE_MAX: Duration = Duration::from_secs(10);
 /// Maximum retry delay while there are other members and only some seeds are missing.
 pub const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Backoff between join attempts; see [`next_retry_delay`].
-pub const BACKOFF: Backoff = Backoff::new(RETRY_INTERVAL_MIN, RETRY_INTERVAL_MAX);
+pub const JOIN_BACKOFF: Backoff = Backoff::new(RETRY_INTERVAL_MIN, RETRY_INTERVAL_MAX);
 
 /// Returns the delay before the next attempt. `is_complete` means that all seeds are joined.
 pub fn next_retry_delay(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> Duration {
@@ -48,7 +48,7 @@ pub fn next_retry_delay(backoff: &mut Backoff, is_complete: bool, is_alone: bool
 pub trait KeyRenewal: Send + Sync {
     /// Whether this host has no key yet or was expelled, so that every seed would reject it. A
     /// failed renewal then gives a reason for each seed.
-    fn is_due(&self) -> bool;
+    fn is_renewal_needed(&self) -> bool;
 
     /// Whether this host was expelled. The key store already reports that, which explains why the
     /// host is alone.
@@ -168,10 +168,10 @@ impl Joiner {
         let keys = self.key_renewal.as_ref();
         let mut outcome = JoinOutcome::default();
         let mut refused = seeds.to_vec();
-        if keys.is_none_or(|keys| !keys.is_due()) {
+        if keys.is_none_or(|keys| !keys.is_renewal_needed()) {
             outcome = self.gossip.join(seeds).await;
             let errors = outcome.errors.iter();
-            let errors = errors.filter(|(_, error)| error.suggests_other_keys());
+            let errors = errors.filter(|(_, error)| error.suggests_key_mismatch());
             refused = errors.map(|(address, _)| *address).collect();
         }
         let mut reasons = BTreeMap::new();
@@ -196,9 +196,9 @@ impl Joiner {
     /// Keeps the seeds joined until `shutdown`. Runs `first_attempt` once, after the first attempt,
     /// whether it has succeeded or not.
     pub async fn run(mut self, first_attempt: impl AsyncFnOnce(), shutdown: CancellationToken) {
-        self.attempt().await;
+        self.join_missing_seeds().await;
         first_attempt().await;
-        let mut backoff = BACKOFF;
+        let mut backoff = JOIN_BACKOFF;
         let mut pause = backoff.next_delay();
         while !self.seeds.list.is_empty() {
             let jitter = 0.8 + 0.4 * rand::rng().random::<f64>();
@@ -212,13 +212,13 @@ impl Joiner {
                     }
                     Ok(()) = self.advertise_rx.changed() => {
                         // The seeds may be reachable from the new address.
-                        backoff = BACKOFF;
+                        backoff = JOIN_BACKOFF;
                         break;
                     }
                     () = tokio::time::sleep_until(due) => break,
                 }
             }
-            let complete = self.attempt().await;
+            let complete = self.join_missing_seeds().await;
             let alone = self.gossip.members().len() <= 1;
             pause = next_retry_delay(&mut backoff, complete, alone);
         }
@@ -235,8 +235,8 @@ impl Joiner {
     }
 
     /// Joins the seeds that are not members yet. Returns whether all seeds are joined afterwards.
-    async fn attempt(&mut self) -> bool {
-        let (mut addresses, mut seed_errors) = resolve(&self.seeds, &self.resolver).await;
+    async fn join_missing_seeds(&mut self) -> bool {
+        let (mut addresses, mut seed_errors) = resolve_seeds(&self.seeds, &self.resolver).await;
         self.addresses.clone_from(&addresses);
         if self.has_no_address(&addresses) {
             // Otherwise a seed would announce this host's loopback address to the cluster.
@@ -336,7 +336,7 @@ impl Joiner {
                 joined: self.joined.contains(seed),
                 refuses: problem.is_some() && self.refusing.contains(seed),
                 reason: problem.map(|problem| problem.cause.clone()),
-                remedy: problem.map(Problem::advice),
+                remedy: problem.map(Problem::remedy_with_command),
             }
         });
         let seeds = seeds.collect();
@@ -375,12 +375,14 @@ impl Joiner {
 }
 
 /// Resolves the seeds. Returns their addresses, and the errors of those without an address.
-pub async fn resolve(
+pub async fn resolve_seeds(
     seeds: &Seeds,
     resolver: &Resolver,
 ) -> (BTreeMap<SocketAddr, Seed>, BTreeMap<Seed, Problem>) {
     let lookups = seeds.list.iter().map(async |seed| {
-        let endpoints = resolver.endpoints(&seed.host, seed.port).await;
+        let endpoints = resolver
+            .lookup_socket_addresses(&seed.host, seed.port)
+            .await;
         (seed, endpoints)
     });
     let (mut addresses, mut seed_errors) = (BTreeMap::new(), BTreeMap::new());

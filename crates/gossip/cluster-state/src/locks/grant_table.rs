@@ -8,7 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 /// Seconds without a renewal after which a lock expires.
-const EXPIRY_SECONDS: u32 = 30;
+const LOCK_EXPIRY_SECONDS: u32 = 30;
 /// Seconds without a renewal after which the holder's machine is probed.
 const PROBE_AFTER_SECONDS: u32 = 3;
 /// Maximum number of locks, and maximum length of the name of a job or a host.
@@ -105,7 +105,7 @@ impl GrantTable {
                 true => PROBE_AFTER_SECONDS,
                 false => lock.silent_seconds + 1,
             };
-            let has_ended = lock.silent_seconds > EXPIRY_SECONDS;
+            let has_ended = lock.silent_seconds > LOCK_EXPIRY_SECONDS;
             if has_ended {
                 ended.push((job.clone(), lock.holder.clone()));
             }
@@ -153,7 +153,7 @@ mod tests {
         let mut table = GrantTable::default();
         for _ in 0..3 {
             lock(&mut table, "migrate", "a");
-            assert_eq!(pass(&mut table, EXPIRY_SECONDS, &[]), 0);
+            assert_eq!(pass(&mut table, LOCK_EXPIRY_SECONDS, &[]), 0);
         }
         assert_eq!(lock(&mut table, "migrate", "b").unwrap(), "a");
         assert_eq!(pass(&mut table, 1, &[]), 1);
@@ -165,10 +165,10 @@ mod tests {
         let mut table = GrantTable::default();
         lock(&mut table, "migrate", "a");
         assert!(table.silent_holders().is_empty());
-        assert_eq!(pass(&mut table, 10 * EXPIRY_SECONDS, &["a"]), 0);
+        assert_eq!(pass(&mut table, 10 * LOCK_EXPIRY_SECONDS, &["a"]), 0);
         assert!(table.silent_holders().contains_key("a"));
         assert_eq!(
-            pass(&mut table, EXPIRY_SECONDS - PROBE_AFTER_SECONDS, &[]),
+            pass(&mut table, LOCK_EXPIRY_SECONDS - PROBE_AFTER_SECONDS, &[]),
             0
         );
         assert_eq!(pass(&mut table, 1, &[]), 1);

@@ -14,7 +14,7 @@ use routes::View;
 use sys::{
     files::state_file::{RetentionPolicy, StateDirectory, StateFile},
     lock,
-    task::blocking,
+    task::run_blocking_work,
 };
 use tokio::{
     sync::{Notify, watch},
@@ -26,7 +26,7 @@ use super::{
     granting::{Action, GrantorMachine, TICK_INTERVAL},
 };
 
-pub(super) const FILE: StateFile = StateFile {
+pub(super) const LOCKS_FILE: StateFile = StateFile {
     name: "locks.json",
     version: 1,
     bytes_max: 4 << 20,
@@ -46,7 +46,7 @@ pub struct Grantor {
 impl Grantor {
     /// Loads the locks that the previous agent has granted. Blocks.
     pub fn load(directory: StateDirectory) -> Self {
-        let table = directory.load_json(FILE).unwrap_or_default();
+        let table = directory.load_json(LOCKS_FILE).unwrap_or_default();
         Self {
             granting: Arc::new(Mutex::new(GrantorMachine::new(table, Instant::now()))),
             directory,
@@ -63,7 +63,7 @@ impl Grantor {
     }
 
     /// Expires locks that their holders no longer renew. Never returns.
-    pub async fn expire(self, gossip: Handle, views_rx: watch::Receiver<Arc<View>>) {
+    pub async fn run_lock_expiry(self, gossip: Handle, views_rx: watch::Receiver<Arc<View>>) {
         let mut results = Vec::new();
         loop {
             let grantor = self.clone();
@@ -78,7 +78,7 @@ impl Grantor {
                 let probes = grantor.run_actions(&mut granting);
                 (probes, granting.poll_timeout())
             };
-            let (probes, due) = blocking(step).await;
+            let (probes, due) = run_blocking_work(step).await;
             let probes = probes
                 .into_iter()
                 .map(async |(host, address)| (host, is_machine_up(&gossip, address).await));
@@ -100,7 +100,8 @@ impl Grantor {
                 Action::Store => {
                     // If the write fails (the state directory reports that), renewals restore the
                     // table.
-                    self.directory.save(FILE, FILE.encode(granting.table()));
+                    self.directory
+                        .save(LOCKS_FILE, LOCKS_FILE.encode(granting.table()));
                     self.changed.notify_one();
                 }
                 Action::Probe(host, address) => probes.push((host, address)),
@@ -126,11 +127,13 @@ mod tests {
 
     #[test]
     fn files_and_messages_of_released_versions_are_read_and_written() {
-        use sys::release_fixtures::{assert_messages_survive, assert_state_survives, gossip};
-        assert_state_survives(FILE, |directory| {
-            FILE.encode(lock(&Grantor::load(directory.clone()).granting).table())
+        use sys::release_fixtures::{
+            assert_messages_survive, assert_state_survives, gossip_messages,
+        };
+        assert_state_survives(LOCKS_FILE, |directory| {
+            LOCKS_FILE.encode(lock(&Grantor::load(directory.clone()).granting).table())
         });
-        assert_messages_survive::<GrantorRequest>(gossip("lock-question"));
-        assert_messages_survive::<GrantorResponse>(gossip("lock-answer"));
+        assert_messages_survive::<GrantorRequest>(gossip_messages("lock-question"));
+        assert_messages_survive::<GrantorResponse>(gossip_messages("lock-answer"));
     }
 }

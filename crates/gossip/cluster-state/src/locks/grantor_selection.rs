@@ -13,7 +13,7 @@ use routes::View;
 
 /// Number of members that grant every lock. At least one of them still knows a lock after two
 /// others have joined or failed.
-const COMMON_GRANTORS: usize = 3;
+const COMMON_GRANTOR_COUNT: usize = 3;
 
 /// The hosts to ask for one lock, by name. All hosts ask in this order, so two of them never wait
 /// for each other.
@@ -35,7 +35,7 @@ pub(super) enum GrantorRole {
 
 /// Selects the grantors of a lock. `homes` pairs each service with the host that has its data.
 /// Hosts whose agent is too old are skipped.
-pub(super) fn choose<'a>(
+pub(super) fn choose_grantors<'a>(
     homes: impl IntoIterator<Item = (&'a str, &'a str)>,
     members: &LockSupport,
 ) -> Grantors {
@@ -50,7 +50,7 @@ pub(super) fn choose<'a>(
         false => GrantorRole::Optional,
     };
     let granting = members.iter().filter(|(_, grants)| **grants);
-    for (host, _) in granting.take(COMMON_GRANTORS) {
+    for (host, _) in granting.take(COMMON_GRANTOR_COUNT) {
         grantors.entry(host.clone()).or_insert_with(|| role.clone());
     }
     grantors
@@ -58,7 +58,7 @@ pub(super) fn choose<'a>(
 
 /// Returns the host that has a service's data, even if it is dead. A service now running without
 /// data has no home, even if it once had one.
-pub(super) fn home<'a>(view: &'a View, service: &str) -> Option<&'a str> {
+pub(super) fn data_home_of<'a>(view: &'a View, service: &str) -> Option<&'a str> {
     let Some(named) = view.routes.named.get(service) else {
         return view.host.homes.host_of(service);
     };
@@ -74,7 +74,7 @@ mod tests {
     fn choose(homes: &[(&str, &str)], members: &str) -> Grantors {
         let members = members.split(' ');
         let members = members.map(|name| (name.to_owned(), name == name.to_lowercase()));
-        super::choose(homes.iter().copied(), &members.collect())
+        choose_grantors(homes.iter().copied(), &members.collect())
     }
 
     fn required(grantors: &Grantors) -> Vec<&str> {

@@ -38,7 +38,7 @@ pub(super) enum JobPhase {
 impl LockDemand {
     /// Records a grant. Each grant covers one start, since several commands may run the job at
     /// once.
-    pub(super) fn grant(&mut self, job: &Job, now: Instant) {
+    pub(super) fn record_grant(&mut self, job: &Job, now: Instant) {
         let is_awaited = self.start_by.is_some_and(|end| now < end);
         let earlier = if is_awaited { self.starts_due } else { 0 };
         self.starts_due = earlier.max(job.starts) + 1;
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn lock_is_needed_from_the_grant_to_the_end_of_the_job() {
         let (mut demand, now) = (LockDemand::default(), Instant::now());
-        demand.grant(&job(4, false), now);
+        demand.record_grant(&job(4, false), now);
         assert_eq!(demand.phase(&job(4, false), now), JobPhase::Starting);
         let much_later = now + 1000 * JOB_START_TIMEOUT;
         assert_eq!(demand.phase(&job(5, true), much_later), JobPhase::Running);
@@ -90,18 +90,18 @@ mod tests {
     #[test]
     fn start_that_never_came_does_not_prolong_a_later_grant() {
         let (mut demand, now) = (LockDemand::default(), Instant::now());
-        demand.grant(&job(0, false), now);
+        demand.record_grant(&job(0, false), now);
         let later = now + JOB_START_TIMEOUT;
         assert_eq!(demand.phase(&job(0, false), later), JobPhase::Abandoned);
-        demand.grant(&job(0, false), later);
+        demand.record_grant(&job(0, false), later);
         assert_eq!(demand.phase(&job(1, false), later), JobPhase::Idle);
     }
 
     #[test]
     fn two_grants_cover_two_starts() {
         let (mut demand, now) = (LockDemand::default(), Instant::now());
-        demand.grant(&job(0, false), now);
-        demand.grant(&job(0, false), now);
+        demand.record_grant(&job(0, false), now);
+        demand.record_grant(&job(0, false), now);
         assert_eq!(demand.phase(&job(1, false), now), JobPhase::Starting);
         assert_eq!(demand.phase(&job(2, false), now), JobPhase::Idle);
     }

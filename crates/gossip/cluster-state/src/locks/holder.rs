@@ -12,7 +12,7 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use memberlist::Handle;
 use problem::{Problem, Reporter};
 use routes::View;
-use sys::task::{blocking, sleep_until_some};
+use sys::task::{run_blocking_work, sleep_until_some};
 use tokio::sync::{mpsc, watch};
 
 use super::{
@@ -42,37 +42,39 @@ impl LockHolder {
     /// Runs until the last sender of requests is dropped.
     pub async fn run(self, mut requests_rx: mpsc::Receiver<HolderRequest>) {
         let mut jobs_rx = self.jobs_rx.clone();
-        let mut holding = HolderMachine::new(&self.observe());
+        let mut holding = HolderMachine::new(&self.current_context());
         let (mut reporters, mut overlaps) = (HashMap::new(), Reporter::default());
         let mut questions = FuturesUnordered::new();
         let holder = &self;
         loop {
             tokio::select! {
                 request = requests_rx.recv(), if holding.has_capacity() => match request {
-                    Some(request) => holding.handle_request(request, &self.observe()),
+                    Some(request) => holding.handle_request(request, &self.current_context()),
                     None => return,
                 },
-                Ok(()) = jobs_rx.changed() => holding.handle_jobs(&self.observe()),
+                Ok(()) = jobs_rx.changed() => holding.handle_jobs(&self.current_context()),
                 Some(answered) = questions.next() => {
                     let (grantor, question, answer): (String, _, _) = answered;
-                    holding.handle_response(&grantor, &question, answer, &self.observe());
+                    holding.handle_response(&grantor, &question, answer, &self.current_context());
                 }
-                () = sleep_until_some(holding.poll_timeout().map(Into::into)) => holding.handle_timeout(&self.observe()),
+                () = sleep_until_some(holding.poll_timeout().map(Into::into)) => holding.handle_timeout(&self.current_context()),
             }
             while let Some(action) = holding.poll() {
                 match action {
                     Action::Ask(grantor, question) => questions.push(async move {
-                        let answer = holder.ask(&grantor, &question).await;
+                        let answer = holder.ask_grantor(&grantor, &question).await;
                         (grantor, question, answer)
                     }),
-                    Action::Report(lock, problems) => report(&mut reporters, lock, problems),
+                    Action::Report(lock, problems) => {
+                        report_lock_problems(&mut reporters, lock, problems)
+                    }
                     Action::ReportOverlaps(problems) => overlaps.set(problems),
                 }
             }
         }
     }
 
-    fn observe(&self) -> LockContext {
+    fn current_context(&self) -> LockContext {
         let view = self.views_rx.borrow().clone();
         let own = self.gossip.member(&view.catalog.hostname);
         let members = self.gossip.members_changed().borrow().clone();
@@ -87,7 +89,7 @@ impl LockHolder {
 
     /// Sends a request to a grantor. An error is a phrase that completes a sentence starting with
     /// the grantor's name.
-    async fn ask(
+    async fn ask_grantor(
         &self,
         grantor: &str,
         question: &GrantorRequest,
@@ -95,7 +97,7 @@ impl LockHolder {
         let own = self.views_rx.borrow().catalog.hostname.clone();
         if grantor == &*own {
             let (own, question) = (self.own.clone(), question.clone());
-            let answer = blocking(move || own.respond(&question)).await;
+            let answer = run_blocking_work(move || own.respond(&question)).await;
             return answer.ok_or_else(|| "has reached its limit of locks".to_owned());
         }
         let member = self.gossip.member(grantor);
@@ -112,7 +114,11 @@ impl peer_query::PeerQuery for GrantorRequest {
 }
 
 /// Reports the problems of one lock, and drops its reporter once there are none.
-fn report(reporters: &mut HashMap<String, Reporter>, lock: String, problems: Vec<Problem>) {
+fn report_lock_problems(
+    reporters: &mut HashMap<String, Reporter>,
+    lock: String,
+    problems: Vec<Problem>,
+) {
     if !problems.is_empty() {
         reporters.entry(lock).or_default().set(problems);
     } else if let Some(mut reporter) = reporters.remove(&lock) {

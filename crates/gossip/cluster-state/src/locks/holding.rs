@@ -41,14 +41,14 @@ use super::{
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a job counts as waiting for its lock after the last attempt to acquire it. The job's
 /// lock container retries every second.
-const WAITING_TTL: Duration = Duration::from_secs(5);
+const WAITING_JOB_TTL: Duration = Duration::from_secs(5);
 /// How often jobs that are not running are checked for possible overlaps with other hosts.
-const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+const IDLE_JOB_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// How long after startup an agent leaves the previous agent's locks alone, as their jobs may be
 /// about to start.
-const INHERIT_DELAY: Duration = Duration::from_secs(4);
+const LOCK_TAKEOVER_DELAY: Duration = Duration::from_secs(4);
 /// Maximum number of requests that wait for a round.
-const REQUESTS_MAX: usize = 256;
+const QUEUED_REQUESTS_MAX: usize = 256;
 
 /// A request from the local API to the lock holder.
 #[derive(Debug)]
@@ -114,7 +114,7 @@ impl HolderMachine {
     pub fn new(seen: &LockContext) -> Self {
         Self {
             locks: BTreeMap::new(),
-            inherit_at: Some(seen.now + INHERIT_DELAY),
+            inherit_at: Some(seen.now + LOCK_TAKEOVER_DELAY),
             scanned_at: seen.now,
             has_jobs: !seen.jobs.existing.is_empty(),
             actions: VecDeque::new(),
@@ -135,7 +135,7 @@ impl HolderMachine {
     /// Whether another request can be queued.
     pub fn has_capacity(&self) -> bool {
         let queued = self.locks.values().map(|lock| lock.requests.len());
-        queued.sum::<usize>() < REQUESTS_MAX
+        queued.sum::<usize>() < QUEUED_REQUESTS_MAX
     }
 
     /// Queues a request for the next round of its lock.
@@ -145,7 +145,7 @@ impl HolderMachine {
             HolderRequest::DeployLock { service, .. }
             | HolderRequest::ReleaseDeployLock(service) => deploy_lock_name(service),
         };
-        let lock = self.lock(&name, seen.now);
+        let lock = self.lock_entry(&name, seen.now);
         lock.requests.push(request);
         lock.is_due = true;
         self.scan_jobs(seen);
@@ -192,14 +192,15 @@ impl HolderMachine {
         self.begin_due_rounds(seen);
     }
 
-    fn lock(&mut self, name: &str, now: Instant) -> &mut JobLock {
+    fn lock_entry(&mut self, name: &str, now: Instant) -> &mut JobLock {
         let entry = self.locks.entry(name.to_owned());
         entry.or_insert_with(|| JobLock::new(name, now))
     }
 
     fn next_scan(&self) -> Option<Instant> {
         if self.locks.is_empty() {
-            self.has_jobs.then(|| self.scanned_at + IDLE_INTERVAL)
+            self.has_jobs
+                .then(|| self.scanned_at + IDLE_JOB_SCAN_INTERVAL)
         } else {
             Some(self.scanned_at + RENEW_INTERVAL)
         }
@@ -211,7 +212,7 @@ impl HolderMachine {
         self.has_jobs = !seen.jobs.existing.is_empty();
         for (name, job) in &seen.jobs.by_name {
             if job.is_running {
-                self.lock(name, seen.now)
+                self.lock_entry(name, seen.now)
                     .dependencies
                     .clone_from(&job.dependencies);
             }
@@ -234,7 +235,7 @@ impl HolderMachine {
     fn inherit_locks(&mut self, seen: &LockContext) {
         self.inherit_at = None;
         for (name, job) in &seen.jobs.by_name {
-            let lock = self.lock(name, seen.now);
+            let lock = self.lock_entry(name, seen.now);
             lock.recorded_at
                 .extend(seen.grantors(&job.dependencies).into_keys());
             lock.is_due = true;
@@ -319,13 +320,13 @@ impl JobLock {
         self.is_due = false;
         self.apply_requests();
         self.waiting
-            .take_if(|(_, since)| seen.now > *since + WAITING_TTL);
+            .take_if(|(_, since)| seen.now > *since + WAITING_JOB_TTL);
         let grantors = seen.grantors(&self.dependencies);
         if self.attempts.is_empty() {
             return self.renew_or_release(grantors, seen, actions);
         }
         if let Some(cause) = seen.unavailable_reason() {
-            self.end_attempts(&self.failure(cause.to_owned()), seen);
+            self.end_attempts(&self.failed_outcome(cause.to_owned()), seen);
             return self.renew_or_release(grantors, seen, actions);
         }
         self.acquire_from_next(None, grantors, seen, actions);
@@ -425,15 +426,15 @@ impl JobLock {
                 ))
             }
             (Err(reason), GrantorRole::Required) => {
-                self.failure(format!("{grantor}, which grants the lock, {reason}"))
+                self.failed_outcome(format!("{grantor}, which grants the lock, {reason}"))
             }
-            (Err(reason), GrantorRole::Home(service)) => self.failure(format!(
+            (Err(reason), GrantorRole::Home(service)) => self.failed_outcome(format!(
                 "{grantor}, which has the data of {service}, {reason}"
             )),
         })
     }
 
-    fn failure(&self, cause: String) -> LockOutcome {
+    fn failed_outcome(&self, cause: String) -> LockOutcome {
         LockOutcome::Failed(lock_unavailable_problem(&self.name, cause))
     }
 
@@ -456,7 +457,7 @@ impl JobLock {
                 info!(job, "this host has the lock of a job");
                 // `seen` was captured before this grant, so it cannot already include the job start
                 // that the grant allows.
-                self.demand.grant(&seen.job(job), seen.now);
+                self.demand.record_grant(&seen.job(job), seen.now);
             }
         }
     }

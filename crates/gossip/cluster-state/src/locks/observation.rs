@@ -9,7 +9,7 @@ use routes::View;
 
 use super::{
     grant_table::GrantorRequest,
-    grantor_selection::{self, Grantors, LockSupport, home},
+    grantor_selection::{self, Grantors, LockSupport, data_home_of},
     problems::overlap_warning,
 };
 use crate::member_meta::{Feature, MemberMeta};
@@ -62,9 +62,9 @@ impl LockContext {
 
     pub(super) fn grantors(&self, dependencies: &[String]) -> Grantors {
         let homes = dependencies.iter();
-        let homes =
-            homes.filter_map(|service| Some((service.as_str(), home(&self.view, service)?)));
-        grantor_selection::choose(homes, &self.lock_support())
+        let homes = homes
+            .filter_map(|service| Some((service.as_str(), data_home_of(&self.view, service)?)));
+        grantor_selection::choose_grantors(homes, &self.lock_support())
     }
 
     pub(super) fn overlap_warning(&self, job: &str) -> Option<Problem> {

@@ -6,11 +6,11 @@ use catalog::Snapshot;
 use problem::{Problem, shell_quote};
 use sys::text::format_list_up_to;
 
-use super::{grantor::FILE, grantor_selection::LockSupport};
+use super::{grantor::LOCKS_FILE, grantor_selection::LockSupport};
 
-const PART: &str = "compose";
+const PROBLEM_COMPONENT: &str = "compose";
 /// Maximum number of hosts named in one message.
-const HOSTS_MAX: usize = 4;
+const NAMED_HOSTS_MAX: usize = 4;
 /// Name prefix of deploy locks. It cannot clash with a job, as job names contain no spaces.
 const DEPLOY_LOCK_PREFIX: &str = "deploy of ";
 
@@ -41,10 +41,13 @@ fn display_name(lock: &str) -> String {
 }
 
 pub(super) fn lock_unavailable_problem(job: &str, cause: String) -> Problem {
-    Problem::warning(PART, format!("{} cannot get its lock", display_name(job)))
-        .about(job)
-        .because(cause)
-        .fix("if this persists, run `sidecar doctor` on that host")
+    Problem::warning(
+        PROBLEM_COMPONENT,
+        format!("{} cannot get its lock", display_name(job)),
+    )
+    .about(job)
+    .because(cause)
+    .fix("if this persists, run `sidecar doctor` on that host")
 }
 
 pub(super) fn waiting_problem(
@@ -54,13 +57,14 @@ pub(super) fn waiting_problem(
     catalog: &Snapshot,
     members: &LockSupport,
 ) -> Problem {
-    const WITHOUT_AGENT: &str = "that host holds the lock; its agent is down, but the machine still \
+    const HOLDER_AGENT_DOWN_TEXT: &str = "that host holds the lock; its agent is down, but the machine still \
                                  responds, so the lock is not released";
     let (title, work) = (display_name(job), work_kind(job));
-    let problem = Problem::warning(PART, format!("{title} waits for {holder}")).about(job);
+    let problem =
+        Problem::warning(PROBLEM_COMPONENT, format!("{title} waits for {holder}")).about(job);
     match catalog.departed.get(holder) {
         Some(host) if host.is_dead() => problem
-            .because(WITHOUT_AGENT)
+            .because(HOLDER_AGENT_DOWN_TEXT)
             .fix(format!(
                 "start the agent on {holder}; or, if the {work} is no longer running"
             ))
@@ -69,11 +73,13 @@ pub(super) fn waiting_problem(
             .because("that host left the cluster while holding the lock")
             .fix("wait until the lock expires"),
         // No agent has seen the holder die, so `members --forget` would not work.
-        None if !members.contains_key(holder) => problem.because(WITHOUT_AGENT).fix(format!(
-            "start the agent on {holder}; if that host is permanently gone, delete {} in the \
+        None if !members.contains_key(holder) => {
+            problem.because(HOLDER_AGENT_DOWN_TEXT).fix(format!(
+                "start the agent on {holder}; if that host is permanently gone, delete {} in the \
              state directory of {grantor}, and restart the agent on {grantor}",
-            FILE.name
-        )),
+                LOCKS_FILE.name
+            ))
+        }
         None => problem
             .because(format!("{holder} holds the lock until its {work} finishes"))
             .fix(format!("wait, or stop the {work} on {holder}")),
@@ -89,7 +95,7 @@ pub(super) fn concurrent_run_problem(job: &str, holder: &str) -> Problem {
         }
     };
     Problem::failed(
-        PART,
+        PROBLEM_COMPONENT,
         format!(
             "{} is running on this host while {holder} holds its lock",
             display_name(job)
@@ -115,8 +121,11 @@ pub(super) fn overlap_warning(
             && *instance.hostname != *catalog.hostname
     });
     let mut hosts = BTreeSet::from_iter(others.map(|instance| instance.hostname.clone()));
-    let problem =
-        Problem::warning(PART, format!("job {job} may run on two hosts at once")).about(job);
+    let problem = Problem::warning(
+        PROBLEM_COMPONENT,
+        format!("job {job} may run on two hosts at once"),
+    )
+    .about(job);
     let problem = if is_without_lock {
         problem
             .because("an older version of sidecar wrote this host's Compose override file, so the job takes no lock")
@@ -126,7 +135,7 @@ pub(super) fn overlap_warning(
         problem
             .because(format!(
                 "the agents on these hosts do not support locks: {}",
-                format_list_up_to(&hosts, HOSTS_MAX)
+                format_list_up_to(&hosts, NAMED_HOSTS_MAX)
             ))
             .fix("deploy to one host at a time, or upgrade those agents and deploy again")
     };

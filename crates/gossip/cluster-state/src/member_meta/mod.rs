@@ -19,7 +19,7 @@ use sys::version::Version;
 /// Version of the replication protocol between agents: records are valid while their host is a
 /// member, and state exchanges compare digests first. An incompatible protocol needs another
 /// number.
-const GENERATION: &str = "1";
+const PROTOCOL_GENERATION: &str = "1";
 /// The feature level of this agent; see [`MemberMeta::supports`]. It is a single number because
 /// metadata is limited in size, and one field per feature would leave less space for the cluster
 /// name.
@@ -34,7 +34,7 @@ const HOST_KEY_FIELD_PREFIX: &str = ",\"HostKey\":\"";
 const CLUSTER_FIELD_PREFIX: &str = ",\"Cluster\":\"";
 
 /// Reads and writes the cluster membership in this metadata format.
-pub const MEMBERSHIP: MembershipCodec = MembershipCodec {
+pub const MEMBERSHIP_CODEC: MembershipCodec = MembershipCodec {
     read: membership,
     write: replace_membership,
 };
@@ -45,7 +45,7 @@ pub const MEMBERSHIP: MembershipCodec = MembershipCodec {
     "SIDECAR_CLUSTER_NAME={name:?} takes {bytes} bytes as JSON in gossip metadata: expected at \
      most {META_BYTES_MAX}; use only printable characters"
 )]
-pub struct NameTooLong {
+pub struct ClusterNameTooLong {
     name: String,
     bytes: usize,
 }
@@ -108,7 +108,7 @@ pub struct MemberMeta<'a> {
     pub host_key: Option<Fingerprint>,
     /// Start time of the agent, in whole seconds; see `replica::restart_records`.
     pub started: Option<Timestamp>,
-    /// The announced version, which is only displayed; see [`Self::release`].
+    /// The announced version, which is only displayed; see [`Self::agent_version`].
     pub version: Option<Version<'a>>,
     /// The feature level, announced in the JSON field `Queries`.
     pub level: u64,
@@ -144,20 +144,22 @@ impl<'a> RawFields<'a> {
         }
         let text = str::from_utf8(meta).unwrap_or_default();
         match sys::json::decode::<Self>(text) {
-            Ok(fields) if raw(fields.generation) == GENERATION => (Kind::Ours, fields),
+            Ok(fields) if raw_json_text(fields.generation) == PROTOCOL_GENERATION => {
+                (Kind::Ours, fields)
+            }
             Ok(fields) => (Kind::Go, fields),
             Err(_) => (Kind::Foreign, Self::default()),
         }
     }
 }
 
-fn raw(field: Option<&RawValue>) -> &str {
+fn raw_json_text(field: Option<&RawValue>) -> &str {
     field.map_or("", RawValue::get)
 }
 
 /// Returns the contents of a JSON string, without unescaping them.
-fn unquoted(field: Option<&RawValue>) -> &str {
-    let rest = raw(field).strip_prefix('"');
+fn unquoted_json_string(field: Option<&RawValue>) -> &str {
+    let rest = raw_json_text(field).strip_prefix('"');
     rest.and_then(|rest| rest.strip_suffix('"'))
         .unwrap_or_default()
 }
@@ -183,34 +185,34 @@ impl<'a> MemberMeta<'a> {
     /// Parses the metadata of any member, whatever software it runs.
     pub fn parse(meta: &'a [u8]) -> Self {
         let (kind, fields) = RawFields::parse(meta);
-        let cluster_name = match unquoted(fields.cluster_name) {
-            name if name.contains('\\') => {
-                Cow::Owned(sys::json::decode(raw(fields.cluster_name)).unwrap_or_default())
-            }
+        let cluster_name = match unquoted_json_string(fields.cluster_name) {
+            name if name.contains('\\') => Cow::Owned(
+                sys::json::decode(raw_json_text(fields.cluster_name)).unwrap_or_default(),
+            ),
             name => Cow::Borrowed(name),
         };
-        let started = raw(fields.started).parse::<u32>().ok();
+        let started = raw_json_text(fields.started).parse::<u32>().ok();
         let started = started.filter(|_| kind == Kind::Ours);
-        let version = unquoted(fields.version).split_once('+');
+        let version = unquoted_json_string(fields.version).split_once('+');
         Self {
             kind,
             cluster_name,
-            zone: unquoted(fields.zone),
-            region: unquoted(fields.region),
-            tunnels: match raw(fields.tunnels) {
+            zone: unquoted_json_string(fields.zone),
+            region: unquoted_json_string(fields.region),
+            tunnels: match raw_json_text(fields.tunnels) {
                 "1" => Some(TunnelMode::Accepted),
                 "2" => Some(TunnelMode::Required),
                 _ => None,
             },
             host_key: fields
                 .host_key
-                .and_then(|key| unquoted(Some(key)).parse().ok()),
+                .and_then(|key| unquoted_json_string(Some(key)).parse().ok()),
             started: started
                 .map(|seconds| Timestamp::EPOCH.plus(Duration::from_secs(seconds.into()))),
             version: version.map(|(number, commit)| Version { number, commit }),
-            level: raw(fields.queries).parse().unwrap_or(0),
-            membership: parse_membership(unquoted(fields.cluster)),
-            tests_reach: raw(fields.tests_reach) == "1",
+            level: raw_json_text(fields.queries).parse().unwrap_or(0),
+            membership: parse_membership(unquoted_json_string(fields.cluster)),
+            tests_reach: raw_json_text(fields.tests_reach) == "1",
         }
     }
 
@@ -219,12 +221,12 @@ impl<'a> MemberMeta<'a> {
     ///
     /// # Errors
     /// The cluster name is too long.
-    pub fn encode(&self) -> Result<Bytes, NameTooLong> {
+    pub fn encode(&self) -> Result<Bytes, ClusterNameTooLong> {
         let mut meta = self.required_fields();
         let bytes = meta.len() + "}".len();
         let Some(mut room) = META_BYTES_MAX.checked_sub(bytes) else {
             let name = self.cluster_name.to_string();
-            return Err(NameTooLong { name, bytes });
+            return Err(ClusterNameTooLong { name, bytes });
         };
         let mut if_room = |field: Option<String>| {
             let field = field
@@ -271,9 +273,9 @@ impl<'a> MemberMeta<'a> {
     fn required_fields(&self) -> String {
         // Same keys in the same order as in Go Sidecar, which never writes another state.
         let mut meta = String::from("{\"ClusterName\":");
-        json::write_text(&mut meta, &self.cluster_name);
+        json::write_json_string(&mut meta, &self.cluster_name);
         meta.push_str(",\"State\":\"Running\",\"Generation\":");
-        meta.push_str(GENERATION);
+        meta.push_str(PROTOCOL_GENERATION);
         for (key, name) in [("Zone", self.zone), ("Region", self.region)] {
             if !name.is_empty() {
                 meta.push_str(&format!(",\"{key}\":\"{name}\""));
@@ -300,7 +302,7 @@ impl<'a> MemberMeta<'a> {
 
     /// Returns the version of the agent; `None` for other software, or if the cluster's name has
     /// left no space for it.
-    pub fn release(&self) -> Option<Version<'a>> {
+    pub fn agent_version(&self) -> Option<Version<'a>> {
         if self.kind != Kind::Ours {
             return None;
         }

@@ -85,7 +85,7 @@ fn version_is_right_or_unknown_with_a_cluster_name_of_any_length() {
             meta.version = Some(own);
             let encoded = meta.encode().unwrap();
             assert!(encoded.len() <= META_BYTES_MAX);
-            match MemberMeta::parse(&encoded).release() {
+            match MemberMeta::parse(&encoded).agent_version() {
                 Some(read) => assert_eq!(read, own),
                 None => assert!(length > 400, "{length}"),
             }
@@ -121,7 +121,7 @@ fn features_need_their_level_and_this_program() {
     assert!(!older.supports(Feature::Traffic) && !older.supports(Feature::ReachTests));
     let other = MemberMeta::parse(br#"{"Generation":2,"Queries":6,"TestsReach":1}"#);
     assert!(!other.supports(Feature::History) && !other.supports(Feature::ReachTests));
-    assert_eq!(other.release(), None);
+    assert_eq!(other.agent_version(), None);
     assert!(MemberMeta::new("lab").supports(Feature::Locks));
 }
 

@@ -24,13 +24,13 @@ use crate::{
     status::{ClosedPath, ClusterStatus, UnreachablePeer},
 };
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum members under test.
-pub const PEERS_MAX: usize = 256;
+pub const TESTED_PEERS_MAX: usize = 256;
 
 /// Tests and publishes the broken paths; never returns. `unreached_rx` names the members whose
 /// requested reachability tests have failed.
-pub async fn watch(
+pub async fn watch_broken_paths(
     gossip: Handle,
     mut unreached_rx: mpsc::Receiver<String>,
     status_tx: watch::Sender<ClusterStatus>,
@@ -38,7 +38,7 @@ pub async fn watch(
 ) {
     let (mut failed, mut unanswered) = (BTreeSet::new(), BTreeSet::new());
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(PATH_CHECK_INTERVAL).await;
         unanswered.extend(gossip.take_missed_pings().await);
         let mut doubted = &failed | &unanswered;
         while let Ok(name) = unreached_rx.try_recv() {
@@ -46,25 +46,26 @@ pub async fn watch(
         }
         let tests = doubted
             .iter()
-            .take(PEERS_MAX)
+            .take(TESTED_PEERS_MAX)
             .map(|name| test_path(&gossip, name));
         let mut peers: Vec<_> = join_all(tests).await.into_iter().flatten().collect();
         // A single failure may be a restart of the agent.
-        let before = std::mem::replace(&mut failed, names(&peers));
+        let before = std::mem::replace(&mut failed, peer_names(&peers));
         peers.retain(|path| before.contains(&path.peer));
         unanswered.retain(|name| failed.contains(name));
         host_tx.send_if_modified(|host| {
-            let previous = std::mem::replace(&mut host.unreachable, &names(&peers) & &unanswered);
+            let previous =
+                std::mem::replace(&mut host.unreachable, &peer_names(&peers) & &unanswered);
             previous != host.unreachable
         });
         status_tx.send_modify(|cluster| {
             cluster.unreachable_peers = peers;
-            cluster.udp_closed = closed_paths(&gossip);
+            cluster.udp_closed = blocked_udp_paths(&gossip);
         });
     }
 }
 
-fn names(peers: &[UnreachablePeer]) -> BTreeSet<String> {
+fn peer_names(peers: &[UnreachablePeer]) -> BTreeSet<String> {
     peers.iter().map(|path| path.peer.clone()).collect()
 }
 
@@ -78,8 +79,8 @@ async fn test_path(gossip: &Handle, name: &str) -> Option<UnreachablePeer> {
     })
 }
 
-fn closed_paths(gossip: &Handle) -> Vec<ClosedPath> {
-    let closed = gossip.udp_closed();
+fn blocked_udp_paths(gossip: &Handle) -> Vec<ClosedPath> {
+    let closed = gossip.tcp_only_members();
     let paths = closed.iter().map(|member| ClosedPath {
         peer: member.name.clone(),
         address: member.addr,

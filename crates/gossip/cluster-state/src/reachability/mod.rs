@@ -35,7 +35,7 @@ use tokio::{
     time::timeout,
 };
 
-use self::problems::{broken_paths_from, unreachable_address};
+use self::problems::{inbound_paths_problem, unreachable_address_problem};
 use crate::status::{Reachability, ReachabilityState, UnreachableInstance};
 use crate::{
     member_meta,
@@ -47,14 +47,14 @@ use routes::{View, is_loopback};
 /// Timeout for a report, including the connection of the request and the 2.5 s of a failing test.
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum endpoints that a peer tests for one request, chosen at random.
-const ENDPOINTS_MAX: usize = 16;
+const TESTED_ENDPOINTS_MAX: usize = 16;
 /// Maximum number of test requests that a host handles concurrently; further ones get no response.
-const TESTS_MAX: usize = 4;
+const CONCURRENT_TESTS_MAX: usize = 4;
 /// Connect timeout. Linux retransmits a lost SYN after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Reports by the name of their peer.
-pub type Reports = BTreeMap<String, ReachReport>;
+pub type ReportsByPeer = BTreeMap<String, ReachReport>;
 
 /// A peer's report on whether it can connect to this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,11 +141,11 @@ pub(crate) struct AnnouncedEndpoint {
 /// Whether a host announces any instance, healthy or not.
 pub(crate) fn has_instances(snapshot: &Snapshot, host: &str) -> bool {
     let host = snapshot.hosts.get(host);
-    host.is_some_and(|host| host.live().next().is_some())
+    host.is_some_and(|host| host.live_records().next().is_some())
 }
 
 /// Returns the endpoints at which other hosts reach the healthy instances of a host.
-pub(crate) fn endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<AnnouncedEndpoint> {
+pub(crate) fn announced_endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<AnnouncedEndpoint> {
     let host = snapshot.hosts.get(host);
     let services = host.into_iter().flat_map(|host| host.services());
     let alive = services.filter(|service| service.is_alive());
@@ -158,7 +158,7 @@ fn direct_endpoints(view: &View, host: &str) -> Vec<AnnouncedEndpoint> {
     let peer = view.catalog.tunnel_hosts.get(host);
     match view.host.is_private || peer.is_some_and(|peer| peer.is_private) {
         true => Vec::new(),
-        false => Vec::from_iter(endpoints(&view.catalog, host)),
+        false => Vec::from_iter(announced_endpoints(&view.catalog, host)),
     }
 }
 
@@ -224,7 +224,7 @@ pub fn query_handler(
     unreached_tx: mpsc::Sender<String>,
     view_rx: watch::Receiver<Arc<View>>,
 ) -> impl Fn(ReachQuery) -> Option<ReachReport> {
-    let tests = Semaphore::new(TESTS_MAX);
+    let tests = Semaphore::new(CONCURRENT_TESTS_MAX);
     move |question| {
         let name = question.name.as_str();
         let listed = gossip.member(name).map(|member| member.addr);
@@ -232,7 +232,7 @@ pub fn query_handler(
         let _permit = tests.try_acquire().ok()?;
         let view = view_rx.borrow().clone();
         let all = direct_endpoints(&view, name);
-        let chosen = all.sample(&mut rand::rng(), ENDPOINTS_MAX).cloned();
+        let chosen = all.sample(&mut rand::rng(), TESTED_ENDPOINTS_MAX).cloned();
         let test = test_reachability(address, chosen.collect());
         let mut report = tokio::runtime::Handle::current().block_on(test);
         if !report.is_success() && has_instances(&view.catalog, name) {
@@ -272,7 +272,11 @@ async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint
 
 /// Evaluates the reports about the host `own`. One peer that can connect is enough: others may be
 /// cut off themselves.
-pub(crate) fn evaluate_reports(reports: &Reports, own: &str, address: SocketAddr) -> Reachability {
+pub(crate) fn evaluate_reports(
+    reports: &ReportsByPeer,
+    own: &str,
+    address: SocketAddr,
+) -> Reachability {
     let failures = reports.iter();
     let failures = failures.filter_map(|(peer, report)| Some((peer, report.gossip.as_ref()?)));
     let (failed, reasons): (Vec<&String>, Vec<&String>) = failures.unzip();
@@ -283,18 +287,18 @@ pub(crate) fn evaluate_reports(reports: &Reports, own: &str, address: SocketAddr
     if failed.len() < reports.len() {
         result.state = ReachabilityState::Reachable;
         let reason = reasons.first();
-        result.problem = reason.map(|reason| broken_paths_from(&failed, own, address, reason));
+        result.problem = reason.map(|reason| inbound_paths_problem(&failed, own, address, reason));
     } else if let Some(&reason) = reasons.first() {
         result.state = ReachabilityState::Unreachable;
         result.reason = Some(reason.clone());
-        result.problem = Some(unreachable_address(address, reason));
-        result.remedy = result.problem.as_ref().map(Problem::advice);
+        result.problem = Some(unreachable_address_problem(address, reason));
+        result.remedy = result.problem.as_ref().map(Problem::remedy_with_command);
     }
     result
 }
 
 /// Returns the endpoints that a peer could not connect to, each once.
-pub(crate) fn unreachable_instances(reports: &Reports) -> Vec<UnreachableInstance> {
+pub(crate) fn unreachable_instances(reports: &ReportsByPeer) -> Vec<UnreachableInstance> {
     let mut instances: Vec<UnreachableInstance> = Vec::new();
     // If other peers can connect, a failing peer's broken path explains its failures, so skip it.
     let is_reachable = reports.values().any(ReachReport::is_success);
@@ -334,7 +338,7 @@ mod tests {
     #[test]
     fn host_is_unreachable_only_if_no_peer_can_connect() {
         let address = "10.0.0.1:7946".parse().unwrap();
-        let evaluate = |reports: Reports| evaluate_reports(&reports, "own", address);
+        let evaluate = |reports: ReportsByPeer| evaluate_reports(&reports, "own", address);
         assert_eq!(evaluate([].into()).state, ReachabilityState::Unknown);
         let refused = || report("b", Some("Connection refused"));
         let verdict = evaluate([report("a", None), refused()].into());
@@ -357,7 +361,9 @@ mod tests {
         let record = catalog::json::decode_service(record.as_bytes()).unwrap();
         let (mut state, mut now) = (catalog::CatalogState::new("a", "lab"), crate::writer::now());
         now.wall = record.updated;
-        state.apply(record, catalog::Author::Own, now).unwrap();
+        state
+            .apply(record, catalog::RecordAuthor::Own, now)
+            .unwrap();
         for (is_own_private, is_private, count) in
             [(false, false, 1), (true, false, 0), (false, true, 0)]
         {
@@ -404,7 +410,7 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use sys::release_fixtures::{assert_messages_survive, gossip};
-        assert_messages_survive::<ReachReport>(gossip("reach-answer"));
+        use sys::release_fixtures::{assert_messages_survive, gossip_messages};
+        assert_messages_survive::<ReachReport>(gossip_messages("reach-answer"));
     }
 }

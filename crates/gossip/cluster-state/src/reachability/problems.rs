@@ -10,30 +10,33 @@ use tokio::sync::watch;
 use crate::status::{ClosedPath, ClusterStatus, UnreachableInstance, UnreachablePeer};
 
 /// Maximum number of peers named in one problem.
-const PEERS_MAX: usize = 4;
+const NAMED_PEERS_MAX: usize = 4;
 
 /// Reports the problems of the host `own` whenever its cluster status changes.
-pub async fn report(own: String, mut status_rx: watch::Receiver<ClusterStatus>) {
+pub async fn report_connectivity_problems(
+    own: String,
+    mut status_rx: watch::Receiver<ClusterStatus>,
+) {
     let mut reporter = Reporter::default();
     while status_rx.changed().await.is_ok() {
-        let problems = problems(&own, &status_rx.borrow_and_update());
+        let problems = connectivity_problems(&own, &status_rx.borrow_and_update());
         reporter.set(problems);
     }
 }
 
-fn problems(own: &str, status: &ClusterStatus) -> Vec<Problem> {
+fn connectivity_problems(own: &str, status: &ClusterStatus) -> Vec<Problem> {
     let peers = status.unreachable_peers.iter();
     let closed =
         ["from_peer", "to_peer"].map(|direction| udp_problem(&status.udp_closed, direction));
     (status.reachability.problem.clone().into_iter())
-        .chain(peers.map(|peer| broken_path(own, peer)))
+        .chain(peers.map(|peer| outbound_path_problem(own, peer)))
         .chain(closed.into_iter().flatten())
         .chain(status.unreachable_instances.iter().map(instance_problem))
         .collect()
 }
 
 /// Returns the problem of a gossip address to which no peer can connect.
-pub(crate) fn unreachable_address(address: SocketAddr, reason: &str) -> Problem {
+pub(crate) fn unreachable_address_problem(address: SocketAddr, reason: &str) -> Problem {
     let (ip, port) = (address.ip(), address.port());
     let summary = format!("other hosts cannot connect to {address}");
     let problem = Problem::failed("address", summary).because(reason);
@@ -49,8 +52,8 @@ pub(crate) fn unreachable_address(address: SocketAddr, reason: &str) -> Problem 
     problem.fix(remedy).run("SIDECAR_ADVERTISE_IP=")
 }
 
-/// Adapts the problem from [`unreachable_address`] to a detached host. It is a failure only if the
-/// host has instances, and otherwise a warning.
+/// Adapts the problem from [`unreachable_address_problem`] to a detached host. It is a failure only
+/// if the host has instances, and otherwise a warning.
 pub(crate) fn for_detached_host(problem: Problem, has_instances: bool) -> Problem {
     let cause = format!(
         "{}; this host can use services, but cannot provide any",
@@ -66,14 +69,14 @@ pub(crate) fn for_detached_host(problem: Problem, has_instances: bool) -> Proble
 
 /// Returns the problem of `peers` that cannot connect to the host `own` while others can. They may
 /// differ from round to round, so only the cause names them.
-pub(crate) fn broken_paths_from(
+pub(crate) fn inbound_paths_problem(
     peers: &[&String],
     own: &str,
     address: SocketAddr,
     reason: &str,
 ) -> Problem {
     let (peers, port) = (
-        format_list_up_to(peers.iter().copied(), PEERS_MAX),
+        format_list_up_to(peers.iter().copied(), NAMED_PEERS_MAX),
         address.port(),
     );
     Problem::warning(
@@ -86,7 +89,7 @@ pub(crate) fn broken_paths_from(
     ))
 }
 
-fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {
+fn outbound_path_problem(own: &str, path: &UnreachablePeer) -> Problem {
     let (peer, address, reason) = (&path.peer, path.address, &path.reason);
     Problem::failed(
         "network",
@@ -104,7 +107,7 @@ fn broken_path(own: &str, path: &UnreachablePeer) -> Problem {
 fn udp_problem(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
     let closed = closed.iter().filter(|path| path.direction == direction);
     let port = closed.clone().next()?.address.port();
-    let peers = format_list_up_to(closed.map(|path| &path.peer), PEERS_MAX);
+    let peers = format_list_up_to(closed.map(|path| &path.peer), NAMED_PEERS_MAX);
     let (summary, host) = match direction {
         "to_peer" => (
             "UDP from this host does not reach some peers",
@@ -152,7 +155,7 @@ mod tests {
             udp_closed,
             ..ClusterStatus::default()
         };
-        let [from, to] = &problems("here", &status)[..] else {
+        let [from, to] = &connectivity_problems("here", &status)[..] else {
             panic!("expected two problems");
         };
         assert!(from.cause.contains("n1, n2, n3, n4 and 2 more"), "{from}");
@@ -162,7 +165,8 @@ mod tests {
 
     #[test]
     fn remedy_unsets_only_a_non_local_advertise_address() {
-        let command = |address: &str| unreachable_address(address.parse().unwrap(), "").command;
+        let command =
+            |address: &str| unreachable_address_problem(address.parse().unwrap(), "").command;
         assert_eq!(command("192.0.2.1:7946"), "SIDECAR_ADVERTISE_IP=");
         assert_eq!(command("127.0.0.1:7946"), "");
     }

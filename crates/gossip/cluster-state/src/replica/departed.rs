@@ -29,7 +29,7 @@ impl Replica {
             instances: self.last_instances(&member.name, last_heard),
         };
         if host.is_dead() {
-            self.state.begin_silence(&member.name, member.addr, now);
+            self.state.mark_host_silent(&member.name, member.addr, now);
         }
         self.member_down(&member.name, now);
         if member.name != self.hostname {
@@ -60,8 +60,8 @@ impl Replica {
     }
 
     /// Ends the grace period of a dead host that might only have been cut off.
-    pub(crate) fn end_silence(&mut self, name: &str) {
-        self.state.end_silence(name);
+    pub(crate) fn end_grace_period(&mut self, name: &str) {
+        self.state.unmark_host_silent(name);
     }
 
     /// Removes all departed-host entries.

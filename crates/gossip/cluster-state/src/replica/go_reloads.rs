@@ -16,19 +16,19 @@ use super::{InstanceKey, Replica};
 
 /// Backoff between an address change and its reload. The first delay lets the record arrive. Delays
 /// grow so that a rotating DNS name does not reload every HAProxy in the cluster on each change.
-const DELAYS: Backoff = Backoff::new(Duration::from_secs(2), DELAY_MAX);
+const RELOAD_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), RELOAD_DELAY_MAX);
 /// The maximum reload delay, and the time without a change that resets the backoff.
-const DELAY_MAX: Duration = Duration::from_secs(300);
+const RELOAD_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Minimum delay of a second reload, for a Go Sidecar that has missed the record and gets it in its
 /// next state exchange.
-const REPEAT_AFTER: Duration = Duration::from_secs(30);
+const SECOND_RELOAD_DELAY_MIN: Duration = Duration::from_secs(30);
 
 /// The reloads for the instances that have recently changed their address.
 #[derive(Debug, Default)]
-pub(super) struct GoReloads(BTreeMap<InstanceKey, Reload>);
+pub(super) struct GoReloads(BTreeMap<InstanceKey, ScheduledReload>);
 
 #[derive(Debug)]
-struct Reload {
+struct ScheduledReload {
     delays: Backoff,
     changed_at: Instant,
     due: Option<Instant>,
@@ -40,12 +40,12 @@ impl GoReloads {
     /// Schedules the reloads for a new address.
     pub(super) fn schedule(&mut self, key: &InstanceKey, now: Instant) {
         self.0
-            .retain(|_, reload| reload.due.is_some() || now < reload.changed_at + DELAY_MAX);
+            .retain(|_, reload| reload.due.is_some() || now < reload.changed_at + RELOAD_DELAY_MAX);
         let previous = self.0.remove(key);
         let (mut delays, earlier) =
-            previous.map_or((DELAYS, None), |reload| (reload.delays, reload.due));
+            previous.map_or((RELOAD_BACKOFF, None), |reload| (reload.delays, reload.due));
         let due = now + delays.next_delay();
-        let reload = Reload {
+        let reload = ScheduledReload {
             delays,
             changed_at: now,
             due: Some(earlier.map_or(due, |earlier| earlier.min(due))),
@@ -64,8 +64,8 @@ impl GoReloads {
         for (key, reload) in &mut self.0 {
             if reload.due.is_some_and(|due| due <= now) {
                 let is_repeated = std::mem::take(&mut reload.is_repeated);
-                reload.due =
-                    is_repeated.then(|| now + reload.delays.next_delay().max(REPEAT_AFTER));
+                reload.due = is_repeated
+                    .then(|| now + reload.delays.next_delay().max(SECOND_RELOAD_DELAY_MIN));
                 keys.push(key.clone());
             }
         }
@@ -95,7 +95,7 @@ impl Replica {
             traits: Tags::default(),
             ..Service::clone(moved)
         };
-        self.publish(tombstone, now, Timestamp::EPOCH);
+        self.publish_record(tombstone, now, Timestamp::EPOCH);
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use catalog::{Claimants, Now, Service};
+use catalog::{ClaimantGroup, Now, Service};
 
 use super::{InstanceKey, Replica, key_of};
 
@@ -33,7 +33,7 @@ pub enum HoldOperation {
 pub struct TooManyHolds;
 
 #[derive(Debug)]
-pub(super) struct Hold {
+pub(super) struct TrafficHold {
     service: String,
     except: Vec<String>,
     pub(super) until: Instant,
@@ -55,14 +55,14 @@ impl Replica {
             if self.holds.len() >= HOLDS_MAX {
                 return Err(TooManyHolds);
             }
-            let mut hold = Hold {
+            let mut hold = TrafficHold {
                 service: service.to_owned(),
                 is_suspended: previous
                     .is_some_and(|hold| hold.is_suspended && hold.except == except),
                 except,
                 until: now.monotonic + HOLD_TTL,
             };
-            hold.is_suspended = self.must_suspend(&hold);
+            hold.is_suspended = self.must_suspend_hold(&hold);
             self.holds.push(hold);
         }
         self.announce_service(service, now);
@@ -73,7 +73,7 @@ impl Replica {
     pub(crate) fn review_holds(&mut self, now: Now) {
         for index in (0..self.holds.len()).rev() {
             let hold = &self.holds[index];
-            let is_suspended = self.must_suspend(hold);
+            let is_suspended = self.must_suspend_hold(hold);
             if hold.until <= now.monotonic {
                 let expired = self.holds.swap_remove(index);
                 self.announce_service(&expired.service, now);
@@ -88,10 +88,10 @@ impl Replica {
     /// Whether a hold keeps traffic away from a local instance.
     pub(super) fn is_held(&self, instance: &Service) -> bool {
         let mut holds = self.holds.iter();
-        holds.any(|hold| !hold.is_suspended && self.covers(hold, instance))
+        holds.any(|hold| !hold.is_suspended && self.hold_covers(hold, instance))
     }
 
-    fn covers(&self, hold: &Hold, instance: &Service) -> bool {
+    fn hold_covers(&self, hold: &TrafficHold, instance: &Service) -> bool {
         instance.name == hold.service
             && instance.hostname == self.hostname
             && !hold.except.contains(&instance.id)
@@ -100,13 +100,13 @@ impl Replica {
     /// Whether the held instances must get traffic because no other instance can take it. Once a
     /// held instance is serving it keeps serving; otherwise instances on two hosts would yield to
     /// each other forever.
-    fn must_suspend(&self, hold: &Hold) -> bool {
-        let groups = [Claimants::InProject, Claimants::OfService];
+    fn must_suspend_hold(&self, hold: &TrafficHold) -> bool {
+        let groups = [ClaimantGroup::InProject, ClaimantGroup::OfService];
         let mut has_substitute = false;
         for group in groups {
             let instances = self.state.claimants(group(hold.service.clone()));
             for instance in instances.filter(|instance| instance.is_alive()) {
-                if !self.covers(hold, instance) {
+                if !self.hold_covers(hold, instance) {
                     has_substitute |= self.can_substitute(instance);
                 } else if hold.is_suspended {
                     return true;

@@ -13,13 +13,13 @@ impl Replica {
     /// [`Self::with_drains`].
     #[must_use]
     pub fn with_host_drain(mut self, stored: Option<HostDrain>, now: Now) -> Self {
-        self.drains.restore_host(stored, now);
+        self.drains.restore_host_drain(stored, now);
         self
     }
 
     /// The drain of the whole host, while it lasts.
     pub fn host_drain(&self) -> Option<HostDrain> {
-        self.drains.host()
+        self.drains.host_drain()
     }
 
     /// Starts or ends the drain of the whole host. Drains of single instances are not affected.
@@ -32,9 +32,9 @@ impl Replica {
             DrainOperation::Undrain if self.host_drain().is_none() => return,
             DrainOperation::Undrain => None,
         };
-        self.drains.set_host(drain, now);
+        self.drains.set_host_drain(drain, now);
         let keys = self.instances.keys();
-        let keys = keys.filter(|key| key.0 == self.hostname && !self.drains.has(key));
+        let keys = keys.filter(|key| key.0 == self.hostname && !self.drains.has_drain(key));
         for key in Vec::from_iter(keys.cloned()) {
             if drain.is_none() {
                 self.drains.end(&key);
@@ -50,6 +50,6 @@ impl Replica {
 
     /// Whether a local instance is drained, individually or with its host.
     pub(super) fn is_drained(&self, key: &InstanceKey) -> bool {
-        self.drains.has(key) || self.is_drained_with_host(key)
+        self.drains.has_drain(key) || self.is_drained_with_host(key)
     }
 }

@@ -8,9 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{AddressChange, Author, ClaimState, Now, Service, Status, Timestamp};
+use catalog::{AddressChange, ClaimState, Now, RecordAuthor, Service, Status, Timestamp};
 use discovery::static_file;
-use routes::{RESERVED_FOR, Workload};
+use routes::{RESERVATION_TTL, Workload};
 
 use super::{InstanceKey, RecordBroadcast, Replica, key_of};
 use crate::drains::DrainOperation;
@@ -28,7 +28,7 @@ const CONTAINER_NAMES_MAX: usize = 8;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Jitter: refresh intervals are up to this much shorter than [`REFRESH_INTERVAL`], so that records
 /// discovered together are not all refreshed at once.
-const REFRESH_SPREAD: Duration = Duration::from_secs(10);
+const REFRESH_JITTER_MAX: Duration = Duration::from_secs(10);
 
 /// The state of a local instance after a drain or undrain command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -158,7 +158,7 @@ impl LocalInstances {
 }
 
 impl LocalInstance {
-    pub(super) fn program(&self) -> Workload<'_> {
+    pub(super) fn workload(&self) -> Workload<'_> {
         match self.is_static {
             true => Workload::Static,
             false => Workload::Named(&self.container_names),
@@ -167,7 +167,7 @@ impl LocalInstance {
 
     /// Whether the instance may have to keep serving, or stay listed after a crash, if its service
     /// has no other instance.
-    fn can_be_last(&self, now: Now) -> bool {
+    fn can_be_last_instance(&self, now: Now) -> bool {
         let is_unsettled = self.crash.is_some_and(|crash| {
             self.is_last || crash.settled_at.is_none_or(|at| now.monotonic < at)
         });
@@ -201,7 +201,7 @@ impl LocalInstance {
             Status::Tombstone => false,
             Status::Alive if self.crash.is_none() => !self.is_last || is_newer(other, own_age),
             _ if self.crash.is_none() => false,
-            _ if self.is_wanted_beside(other) => false,
+            _ if self.stays_listed_beside(other) => false,
             // `other` may have crashed as well.
             Status::Unhealthy => !self.is_last || is_newer(other, own_age),
             _ => true,
@@ -211,7 +211,7 @@ impl LocalInstance {
     /// Whether this crashed instance should stay listed although `other` runs. Compose removes
     /// containers that a project no longer wants, so a crashed one is replaced only by a successor
     /// on this host. An instance with data never stays listed next to another instance.
-    fn is_wanted_beside(&self, other: &Service) -> bool {
+    fn stays_listed_beside(&self, other: &Service) -> bool {
         let own = &self.service;
         let is_successor = other.hostname == own.hostname
             && self.crash.is_some_and(|crash| other.created >= crash.ended);
@@ -227,7 +227,7 @@ impl LocalInstance {
     }
 
     /// Whether the instance keeps serving despite its status, as the last one of its service.
-    fn serves_as_last(&self) -> bool {
+    fn serves_as_last_instance(&self) -> bool {
         self.is_last && self.crash.is_none()
     }
 }
@@ -267,7 +267,7 @@ impl Replica {
                 self.update_instance(service, Vec::new(), health, now);
             }
             LocalUpdate::Gone { id } => {
-                for key in self.own_keys(&id) {
+                for key in self.local_keys_with_id(&id) {
                     self.write_tombstone(&key, Timestamp::EPOCH, now);
                     if let Some(own) = self.instances.remove(&key) {
                         self.refreshes.remove(&(own.refresh_at, key.clone()));
@@ -384,14 +384,14 @@ impl Replica {
         order: DrainOperation,
         now: Now,
     ) -> Option<DrainResult> {
-        let key = self.own_keys(id).into_iter().next()?;
+        let key = self.local_keys_with_id(id).into_iter().next()?;
         let until = match order {
             DrainOperation::Drain { timeout } => {
                 let until = timeout.map(|timeout| now.wall.plus(timeout));
                 self.drains.start(key.clone(), until, now);
                 until
             }
-            DrainOperation::Undrain if self.drains.has(&key) => {
+            DrainOperation::Undrain if self.drains.has_drain(&key) => {
                 self.drains.end(&key);
                 None
             }
@@ -403,7 +403,7 @@ impl Replica {
 
     /// Keys of the instances with this ID. Visits each host name that this host announces, but not
     /// all instances.
-    fn own_keys(&self, id: &str) -> Vec<InstanceKey> {
+    fn local_keys_with_id(&self, id: &str) -> Vec<InstanceKey> {
         let mut keys = Vec::new();
         let mut next = self.instances.keys().next();
         while let Some((host, _)) = next {
@@ -421,7 +421,7 @@ impl Replica {
         let own = self.instances.get(key)?;
         let status = match own.checked {
             _ if self.is_drained(key) || self.is_held(&own.service) => Status::Draining,
-            true if own.serves_as_last() => Status::Alive,
+            true if own.serves_as_last_instance() => Status::Alive,
             true => own.service.status,
             false => Status::Unknown,
         };
@@ -436,7 +436,7 @@ impl Replica {
 
     /// The record of an instance of this host, once it has its final status.
     pub fn final_record(&self, id: &str) -> Option<&Arc<Service>> {
-        let key = self.own_keys(id).into_iter().next()?;
+        let key = self.local_keys_with_id(id).into_iter().next()?;
         let record = self.state.record(&key.0, &key.1);
         record.filter(|_| self.joined && !self.drains.is_in_first_undrain_step(&key))
     }
@@ -456,9 +456,9 @@ impl Replica {
     /// agent first announces the instance: a check that has passed already would end the drain.
     pub(super) fn restore_drain(&mut self, key: &InstanceKey, now: Now) {
         let stored = self.state.record(&key.0, &key.1);
-        if stored
-            .is_some_and(|stored| stored.status == Status::Draining && !stored.traits.is_held())
-        {
+        if stored.is_some_and(|stored| {
+            stored.status == Status::Draining && !stored.traits.is_held_by_deploy()
+        }) {
             self.drains.restore(key, now);
         }
     }
@@ -470,7 +470,7 @@ impl Replica {
             return;
         }
         let keys = self.instances.fallbacks.iter();
-        let keys = keys.filter(|key| self.instances[*key].can_be_last(now));
+        let keys = keys.filter(|key| self.instances[*key].can_be_last_instance(now));
         for key in Vec::from_iter(keys.cloned()) {
             self.announce(&key, now);
         }
@@ -478,7 +478,7 @@ impl Replica {
 
     /// Decides whether a stopping, paused or held instance must keep serving, or a crashed one
     /// stays listed, because its service has no other instance.
-    fn decide_if_last(&mut self, key: &InstanceKey, now: Now) {
+    fn decide_if_last_instance(&mut self, key: &InstanceKey, now: Now) {
         let stored = self.state.record(&key.0, &key.1);
         let buried_at = stored.filter(|stored| stored.is_tombstone());
         let buried_at = buried_at.map(|stored| stored.updated);
@@ -497,7 +497,7 @@ impl Replica {
             };
             crash.settled_at = Some(now.monotonic + left);
         }
-        if !own.can_be_last(now) {
+        if !own.can_be_last_instance(now) {
             return;
         }
         let own_age = (own.first_created, key.clone());
@@ -522,7 +522,7 @@ impl Replica {
             // Wait for the join: the cluster may know the instance's status, age and drain better.
             return;
         }
-        self.decide_if_last(key, now);
+        self.decide_if_last_instance(key, now);
         let Some(own) = self.instances.get(key) else {
             return;
         };
@@ -535,14 +535,14 @@ impl Replica {
         let was_draining = stored
             .as_ref()
             .is_some_and(|stored| stored.status == Status::Draining);
-        let shows_failure =
-            own.service.traits.fails_despite_drain() && own.service.status == Status::Unhealthy;
+        let shows_failure = own.service.traits.reports_failure_while_draining()
+            && own.service.status == Status::Unhealthy;
         let is_drained = self.is_drained(key);
         let is_held = !is_drained && own.crash.is_none() && self.is_held(&own.service);
         let status = match (&stored, own.checked) {
             (_, true) if shows_failure && (is_drained || is_held) => Status::Unhealthy,
             _ if is_drained || is_held => Status::Draining,
-            (_, true) if own.serves_as_last() => Status::Alive,
+            (_, true) if own.serves_as_last_instance() => Status::Alive,
             (_, true) => own.service.status,
             // The last known status stands until the first check, so that a restart takes no
             // instance out of service.
@@ -573,7 +573,7 @@ impl Replica {
         };
         self.restore_loopback_ports(&mut record);
         if is_held {
-            record.traits.set_held();
+            record.traits.set_held_by_deploy();
         }
         // Here `Unhealthy` stands for a crash, a drain or a hold. Routing must not fall back to
         // this instance, even if no healthy instance is left.
@@ -592,20 +592,20 @@ impl Replica {
             stored.differs_materially(&record) || self.precedes_start(&stored, now)
         });
         if is_news || matches!(if_unchanged, IfUnchanged::Refresh) {
-            self.publish(record, now, Timestamp::EPOCH);
+            self.publish_record(record, now, Timestamp::EPOCH);
         }
     }
 
     /// Writes the tombstone of a crashed instance. If it stayed listed for long, the reservation of
     /// its ports has already expired.
     fn write_crash_tombstone(&mut self, key: &InstanceKey, crash: CrashedInstance, now: Now) {
-        let reserved_until = crash.settled_at.map(|at| at + RESERVED_FOR);
+        let reserved_until = crash.settled_at.map(|at| at + RESERVATION_TTL);
         if reserved_until.is_none_or(|until| now.monotonic < until) {
             return self.write_tombstone(key, Timestamp::EPOCH, now);
         }
         if let Some(stored) = self.live_record(key) {
             let tombstone = tombstone_of(stored).with_claim_state(ClaimState::Waiting);
-            self.publish(tombstone, now, Timestamp::EPOCH);
+            self.publish_record(tombstone, now, Timestamp::EPOCH);
         }
     }
 
@@ -618,10 +618,10 @@ impl Replica {
     /// The timestamps of other instances' records are ignored. If this host is rolled back to Go
     /// Sidecar, that uses the current time, and its records would lose against any that are dated
     /// ahead.
-    pub(super) fn publish(&mut self, record: Service, now: Now, newer_than: Timestamp) {
+    pub(super) fn publish_record(&mut self, record: Service, now: Now, newer_than: Timestamp) {
         let stored = self.state.record(&record.hostname, &record.id);
         let stored = stored.map(|stored| stored.updated);
-        let dropped = self.snapshot().dropped_until(&record.hostname);
+        let dropped = self.snapshot().newest_dropped_tombstone(&record.hostname);
         let newer_than = stored
             .max(dropped)
             .map_or(newer_than, |stamp| newer_than.max(stamp));
@@ -630,7 +630,7 @@ impl Replica {
         let record = Arc::new(Service { updated, ..record });
         // Compare with the stored record before `apply` replaces it.
         let brief = self.is_status_only_change(&record);
-        let is_new = self.apply(record.clone(), Author::Own, now);
+        let is_new = self.apply_record(record.clone(), RecordAuthor::Own, now);
         if is_new {
             self.effects.broadcasts.push(RecordBroadcast {
                 record,
@@ -647,9 +647,9 @@ impl Replica {
             if let Some(own) = self.instances.get(key) {
                 let container = Workload::Named(&own.container_names);
                 self.local_claims
-                    .note_end(&tombstone, container, now.monotonic);
+                    .record_instance_end(&tombstone, container, now.monotonic);
             }
-            self.publish(tombstone, now, newer_than);
+            self.publish_record(tombstone, now, newer_than);
         }
     }
 }
@@ -667,9 +667,10 @@ fn tombstone_of(record: &Service) -> Service {
     }
 }
 
-/// Returns [`REFRESH_INTERVAL`] minus a share of [`REFRESH_SPREAD`] that depends only on the ID.
+/// Returns [`REFRESH_INTERVAL`] minus a share of [`REFRESH_JITTER_MAX`] that depends only on the
+/// ID.
 pub(super) fn refresh_interval(id: &str) -> Duration {
-    REFRESH_INTERVAL - REFRESH_SPREAD.mul_f64(jitter_fraction(id))
+    REFRESH_INTERVAL - REFRESH_JITTER_MAX.mul_f64(jitter_fraction(id))
 }
 
 /// A number from 0 to 1 that depends only on the ID.

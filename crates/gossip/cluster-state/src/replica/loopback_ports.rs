@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use catalog::{Claimants, LocalHost, Now, Service};
+use catalog::{ClaimantGroup, LocalHost, Now, Service};
 
 use super::Replica;
 
@@ -52,8 +52,8 @@ impl Replica {
         }
         let mut others = self
             .state
-            .claimants(Claimants::OfService(record.name.clone()));
-        if !others.any(|other| other.hostname != record.hostname && is_host_only(other)) {
+            .claimants(ClaimantGroup::OfService(record.name.clone()));
+        if !others.any(|other| other.hostname != record.hostname && is_loopback_only(other)) {
             return;
         }
         for port in record.ports.iter_mut().flatten() {
@@ -67,7 +67,7 @@ impl Replica {
     }
 }
 
-fn is_host_only(record: &Service) -> bool {
+fn is_loopback_only(record: &Service) -> bool {
     let mut addresses = record.public_ports().filter_map(Service::address_of);
     !record.is_tombstone()
         && record.locality.is_none()

@@ -41,14 +41,14 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    Author, Buckets, CatalogState, Change, FUTURE_TIMESTAMP_MAX, Locality, MergeOutcome, Now,
-    Protocol, RecordRejection, Service, Timestamp, TunnelHost,
+    Buckets, CatalogState, Change, FUTURE_TIMESTAMP_MAX, Locality, MergeOutcome, Now, Protocol,
+    RecordAuthor, RecordRejection, Service, Timestamp, TunnelHost,
 };
 use routes::LocalClaims;
 
 use self::{
     go_reloads::GoReloads,
-    holds::Hold,
+    holds::TrafficHold,
     local_instances::{LocalInstance, LocalInstances, jitter_fraction, refresh_interval},
     name_conflict::NameConflict,
     restart_records::{AgentStart, Uptime},
@@ -61,13 +61,13 @@ use crate::{
     cluster_time::ClockOffset,
     drains::{Drain, DrainOperation, Drains, InstanceKey},
     member_meta::Kind,
-    readiness::PEERS_RETURN_MAX,
+    readiness::PEER_RESTART_WAIT_MAX,
 };
 use discovery::SourceName;
 
 /// When the first Go Sidecar joins, all records are refreshed within this time, because Go Sidecar
 /// rejects records with old timestamps.
-const GO_REFRESH_WITHIN: Duration = Duration::from_secs(5);
+const GO_JOIN_REFRESH_WINDOW: Duration = Duration::from_secs(5);
 
 /// Maximum number of changes from one exchange that are gossiped on. If there are more, none is.
 const RELAYED_CHANGES_MAX: usize = 64;
@@ -116,7 +116,7 @@ pub struct Replica {
     /// Next refresh of each instance that needs one, soonest first.
     refreshes: BTreeSet<(Instant, InstanceKey)>,
     drains: Drains,
-    holds: Vec<Hold>,
+    holds: Vec<TrafficHold>,
     local_claims: LocalClaims,
     /// See [`catalog::LocalHost::loopback_ports`].
     loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
@@ -172,13 +172,13 @@ impl Replica {
         Self {
             pending_sources: awaited.into_iter().collect(),
             joined: false,
-            ..Self::resumed(state, now)
+            ..Self::from_existing_state(state, now)
         }
     }
 
     /// Creates a replica with the records in `state`, as seen from this host. It behaves like one
     /// that joined its cluster long ago.
-    pub fn resumed(state: CatalogState, now: Now) -> Self {
+    pub fn from_existing_state(state: CatalogState, now: Now) -> Self {
         let hostname = state.snapshot().hostname.to_string();
         Self {
             state,
@@ -246,8 +246,8 @@ impl Replica {
 
     /// Whether a peer has sent records from before the start of this agent, and of all agents that
     /// started with it.
-    pub(crate) fn has_old_records(&self) -> bool {
-        let before = self.sole_owner_since.minus(PEERS_RETURN_MAX);
+    pub(crate) fn has_records_from_before_start(&self) -> bool {
+        let before = self.sole_owner_since.minus(PEER_RESTART_WAIT_MAX);
         self.has_previous_run
             || self
                 .snapshot()
@@ -275,9 +275,12 @@ impl Replica {
             SourceName::Kubernetes => "kubernetes listing",
             SourceName::Static => "static file",
         });
-        let sources = sources.chain((!self.joined).then_some(crate::readiness::JOIN));
+        let sources = sources.chain((!self.joined).then_some(crate::readiness::JOIN_CONDITION));
         sources
-            .chain(self.awaits_peers.then_some(crate::readiness::PEERS))
+            .chain(
+                self.awaits_peers
+                    .then_some(crate::readiness::RESTARTING_PEERS_CONDITION),
+            )
             .collect()
     }
 
@@ -305,10 +308,10 @@ impl Replica {
 
     /// Merges a record received from a peer.
     pub fn merge_remote(&mut self, record: impl Into<Arc<Service>>, now: Now) {
-        self.merge_remote_from(Author::Peer, record.into(), now);
+        self.merge_remote_from(RecordAuthor::Peer, record.into(), now);
     }
 
-    fn merge_remote_from(&mut self, author: Author, record: Arc<Service>, now: Now) {
+    fn merge_remote_from(&mut self, author: RecordAuthor, record: Arc<Service>, now: Now) {
         if let Err(why) = self
             .state
             .check_timestamp(&record, self.to_cluster_time(now))
@@ -326,7 +329,7 @@ impl Replica {
         } else if record.hostname == self.hostname {
             self.merge_unknown_instance_record(&key, record, now);
         } else {
-            self.merge(author, record, now);
+            self.merge_and_relay(author, record, now);
         }
     }
 
@@ -350,8 +353,8 @@ impl Replica {
         for record in records {
             let key = key_of(&record);
             let author = match from {
-                Some(from) if from == record.hostname => Author::Origin,
-                _ => Author::Peer,
+                Some(from) if from == record.hostname => RecordAuthor::Origin,
+                _ => RecordAuthor::Peer,
             };
             self.merge_remote_from(author, record.clone(), now);
             let stored = self.state.record(&key.0, &key.1);
@@ -371,13 +374,13 @@ impl Replica {
         for record in records {
             // Treat the record as coming from its origin, which a detached host cannot ask for
             // confirmation.
-            self.merge_remote_from(Author::Origin, Arc::new(record), now);
+            self.merge_remote_from(RecordAuthor::Origin, Arc::new(record), now);
         }
         if !is_whole {
             return;
         }
         let hosts = self.snapshot().hosts.clone();
-        for record in hosts.values().flat_map(|host| host.live()) {
+        for record in hosts.values().flat_map(|host| host.live_records()) {
             let key = key_of(record);
             let is_own = record.hostname == self.hostname || self.instances.contains_key(&key);
             if !is_own && !listed.contains(&key) {
@@ -400,7 +403,7 @@ impl Replica {
         let records: Vec<Arc<Service>> = records.into_iter().map(Into::into).collect();
         let offered: BTreeSet<InstanceKey> = records.iter().map(|record| key_of(record)).collect();
         let mut better = self.merge_exchanged(Some(from), records, now);
-        let ours = self.state.snapshot().records_in(buckets);
+        let ours = self.state.snapshot().records_in_buckets(buckets);
         let lacking =
             ours.filter(|stored| !stored.is_tombstone() && !offered.contains(&key_of(stored)));
         better.extend(lacking.cloned());
@@ -415,7 +418,7 @@ impl Replica {
             if is_first {
                 let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
                 for key in keys {
-                    let within = GO_REFRESH_WITHIN.mul_f64(jitter_fraction(&key.1));
+                    let within = GO_JOIN_REFRESH_WINDOW.mul_f64(jitter_fraction(&key.1));
                     self.schedule_refresh(&key, now.monotonic + within);
                 }
             }
@@ -451,7 +454,7 @@ impl Replica {
         self.sweep_claims(now);
         self.announce_if_start_reached(now);
         self.reload_go_members(now);
-        if self.drains.is_host_due(now) {
+        if self.drains.is_host_drain_expired(now) {
             self.apply_host_drain_command(DrainOperation::Undrain, now);
         }
         let (over, steps) = self.drains.take_due(now);
@@ -478,8 +481,8 @@ impl Replica {
     }
 
     /// Hosts that have reached a limit.
-    pub(crate) fn overloaded(&self) -> impl Iterator<Item = (&str, catalog::HostLoad)> {
-        self.state.overloaded()
+    pub(crate) fn overloaded_hosts(&self) -> impl Iterator<Item = (&str, catalog::HostLoad)> {
+        self.state.overloaded_hosts()
     }
 
     /// Sets the offset from this host's time to the cluster's time, against which peers' timestamps
@@ -526,22 +529,22 @@ impl Replica {
         }
         self.start = self.start.map(|start| AgentStart::new(start.time, now));
         for record in republished {
-            self.publish(Service::clone(&record), now, Timestamp::EPOCH);
+            self.publish_record(Service::clone(&record), now, Timestamp::EPOCH);
         }
         self.effects.changes = changes;
         !self.effects.changes.is_empty()
     }
 
     /// Drops the records of all other hosts. The hosts remain members.
-    pub fn forget_others(&mut self, now: Now) {
+    pub fn drop_remote_records(&mut self, now: Now) {
         // Instances of this host that it announces under another host name.
         let keys = self.instances.keys().filter(|key| key.0 != self.hostname);
         let republished = Vec::from_iter(keys.filter_map(|key| self.live_record(key).cloned()));
         let keys: BTreeSet<InstanceKey> = republished.iter().map(|record| key_of(record)).collect();
-        let mut changes = self.state.forget_others(&self.hostname, now);
+        let mut changes = self.state.forget_other_hosts(&self.hostname, now);
         changes.retain(|change| !keys.contains(&key_of(&change.service)));
         for record in republished {
-            self.publish(Service::clone(&record), now, record.updated);
+            self.publish_record(Service::clone(&record), now, record.updated);
         }
         self.effects.changes = changes;
     }
@@ -571,10 +574,10 @@ impl Replica {
     }
 
     /// Applies the record of another host, and relays it if it is new.
-    fn merge(&mut self, author: Author, record: Arc<Service>, now: Now) {
+    fn merge_and_relay(&mut self, author: RecordAuthor, record: Arc<Service>, now: Now) {
         // Compare with the stored record before `apply` replaces it.
         let brief = self.is_status_only_change(&record);
-        let is_new = self.apply(record.clone(), author, self.to_cluster_time(now));
+        let is_new = self.apply_record(record.clone(), author, self.to_cluster_time(now));
         if is_new {
             // The stored record may differ from the received one: `Draining` persists. A tombstone
             // may be dropped already.
@@ -588,7 +591,7 @@ impl Replica {
     }
 
     /// Applies a record without gossiping it. Returns whether it was new.
-    fn apply(&mut self, record: Arc<Service>, author: Author, now: Now) -> bool {
+    fn apply_record(&mut self, record: Arc<Service>, author: RecordAuthor, now: Now) -> bool {
         match self.state.apply(record.clone(), author, now) {
             Ok(MergeOutcome::New(change)) => {
                 self.effects.changes.extend(change);

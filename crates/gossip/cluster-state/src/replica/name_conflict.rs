@@ -15,7 +15,8 @@ use std::{
 };
 
 use catalog::{
-    Author, ClaimState, FUTURE_TIMESTAMP_MAX, Now, Service, Status, TOMBSTONE_LIFESPAN, Timestamp,
+    ClaimState, FUTURE_TIMESTAMP_MAX, Now, RecordAuthor, Service, Status, TOMBSTONE_LIFESPAN,
+    Timestamp,
 };
 
 use super::{InstanceKey, Replica, key_of};
@@ -39,12 +40,12 @@ const REFUTATIONS_WINDOW: Duration = Duration::from_secs(60);
 pub(super) struct NameConflict {
     /// The host counts as alive until then.
     pub(super) until: Instant,
-    evidence: Evidence,
+    evidence: NameConflictEvidence,
 }
 
 /// Evidence of another live host of this name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Evidence {
+enum NameConflictEvidence {
     /// Records under this name that this host did not write.
     Records,
     /// An address that gossip is still checking.
@@ -58,7 +59,7 @@ impl Replica {
     pub fn name_conflict_confirmed(&mut self, now: Now) {
         self.name_conflict = Some(NameConflict {
             until: now.monotonic + CONFLICT_TIMEOUT,
-            evidence: Evidence::Reported,
+            evidence: NameConflictEvidence::Reported,
         });
     }
 
@@ -67,14 +68,15 @@ impl Replica {
     pub fn name_conflict_suspected(&mut self, now: Now) {
         self.name_conflict.get_or_insert(NameConflict {
             until: now.monotonic + CONFLICT_CHECK_TIMEOUT,
-            evidence: Evidence::Examined,
+            evidence: NameConflictEvidence::Examined,
         });
     }
 
     /// Ends the check: the other address was a former one of this host.
     pub fn name_conflict_dismissed(&mut self, now: Now) {
-        let examined =
-            |name_conflict: &&mut NameConflict| name_conflict.evidence == Evidence::Examined;
+        let examined = |name_conflict: &&mut NameConflict| {
+            name_conflict.evidence == NameConflictEvidence::Examined
+        };
         if let Some(name_conflict) = self.name_conflict.as_mut().filter(examined) {
             name_conflict.until = now.monotonic;
             self.end_name_conflict(now);
@@ -86,10 +88,10 @@ impl Replica {
         self.name_conflict = Some(NameConflict {
             until: now.monotonic + CONFLICT_TIMEOUT,
             evidence: match self.name_conflict {
-                Some(name_conflict) if name_conflict.evidence == Evidence::Reported => {
-                    Evidence::Reported
+                Some(name_conflict) if name_conflict.evidence == NameConflictEvidence::Reported => {
+                    NameConflictEvidence::Reported
                 }
-                _ => Evidence::Records,
+                _ => NameConflictEvidence::Records,
             },
         });
     }
@@ -102,10 +104,10 @@ impl Replica {
             .filter(|name_conflict| name_conflict.until <= now.monotonic);
         let Some(name_conflict) = over else { return };
         self.name_conflict = None;
-        if name_conflict.evidence == Evidence::Reported {
+        if name_conflict.evidence == NameConflictEvidence::Reported {
             self.sole_owner_since = now.wall;
         }
-        if name_conflict.evidence != Evidence::Records {
+        if name_conflict.evidence != NameConflictEvidence::Records {
             self.remove_stale_records(now);
         }
         let keys: Vec<InstanceKey> = self.instances.keys().cloned().collect();
@@ -211,7 +213,7 @@ impl Replica {
             return;
         }
         if stored.differs_materially(&record) {
-            if self.should_concede(key, &record, now) {
+            if self.should_accept_conflicting_record(key, &record, now) {
                 // Several hosts may announce instances of a third host. The next refresh shows
                 // which one is right.
                 if key.0 == self.hostname {
@@ -222,7 +224,7 @@ impl Replica {
                 return;
             }
             let newer_than = record.updated.max(self.min_timestamp_after_reset(now));
-            self.publish(Service::clone(&stored), now, newer_than);
+            self.publish_record(Service::clone(&stored), now, newer_than);
         } else {
             self.apply_without_broadcast(record, now);
         }
@@ -247,7 +249,12 @@ impl Replica {
     /// Whether to accept another host's live record of an instance of this host: refutations have
     /// not helped, or another live host of this name is known and must be assumed to stand by the
     /// record.
-    fn should_concede(&mut self, key: &InstanceKey, record: &Service, now: Now) -> bool {
+    fn should_accept_conflicting_record(
+        &mut self,
+        key: &InstanceKey,
+        record: &Service,
+        now: Now,
+    ) -> bool {
         if record.is_tombstone() || record.updated <= self.echo_timestamp_max {
             return false;
         }
@@ -296,7 +303,8 @@ impl Replica {
         // dropped.
         let forgotten = stored.is_none()
             && (record.updated < now.wall.minus(TOMBSTONE_LIFESPAN)
-                || self.snapshot().dropped_until(&self.hostname) >= Some(record.updated));
+                || self.snapshot().newest_dropped_tombstone(&self.hostname)
+                    >= Some(record.updated));
         let known_dead = stored.is_some_and(|stored| stored.is_tombstone());
         let late = match known_dead {
             true => self.is_from_previous_run(&record, now),
@@ -330,7 +338,7 @@ impl Replica {
     /// Applies a peer's record of this host without gossiping it.
     fn apply_without_broadcast(&mut self, record: Arc<Service>, now: Now) {
         let updated = record.updated;
-        if self.apply(record, Author::Own, now) {
+        if self.apply_record(record, RecordAuthor::Own, now) {
             self.last_timestamp = self.last_timestamp.max(updated);
         }
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use catalog::{ClaimState, Claimants, LocalHost, Now, PortClaim, Service};
+use catalog::{ClaimState, ClaimantGroup, LocalHost, Now, PortClaim, Service};
 use discovery::static_file;
 use routes::{ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, Workload};
 
@@ -11,7 +11,7 @@ use super::{InstanceKey, LocalInstance, Replica, key_of};
 
 /// Maximum number of rounds in one review. An announcement can affect another local claim: one
 /// gives way, the next takes the port, and a third records the new holder.
-const ROUNDS_MAX: usize = 8;
+const CLAIM_REVIEW_ROUNDS_MAX: usize = 8;
 
 impl Replica {
     /// Starts with the claim states that the previous agent stored.
@@ -38,7 +38,7 @@ impl Replica {
     }
 
     /// Sets whether a member runs software whose port claims never wait.
-    pub fn set_never_waits(&mut self, name: &str, never_waits: bool) {
+    pub fn set_member_claims_never_wait(&mut self, name: &str, never_waits: bool) {
         if never_waits {
             self.never_waiting.insert(name.to_owned());
         } else {
@@ -50,18 +50,24 @@ impl Replica {
     /// announces their new states.
     pub fn review_claims(&mut self, now: Now) {
         let mut observed = 0;
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..CLAIM_REVIEW_ROUNDS_MAX {
             let mut due = BTreeSet::from_iter(self.local_claims.take_due(now.monotonic));
             for change in &self.effects.changes[observed..] {
                 // A static instance is identified only by its record, so this tombstone may be for
                 // one that the previous agent announced.
                 if change.service.is_tombstone() && static_file::is_static_record(&change.service) {
-                    self.local_claims
-                        .note_end(&change.service, Workload::Static, now.monotonic);
+                    self.local_claims.record_instance_end(
+                        &change.service,
+                        Workload::Static,
+                        now.monotonic,
+                    );
                 }
                 let is_own = self.instances.contains_key(&key_of(&change.service));
                 let has_rival = |claim: &PortClaim| self.state.has_conflict(claim);
-                due.extend(self.local_claims.observe(change, is_own, has_rival, now));
+                due.extend(
+                    self.local_claims
+                        .observe_catalog_change(change, is_own, has_rival, now),
+                );
             }
             observed = self.effects.changes.len();
             for claim in due {
@@ -107,18 +113,18 @@ impl Replica {
         }
         let contenders = own.iter().map(|((host, id), own)| {
             let announced = self.state.record(host, id).map(|record| &**record);
-            contender(own, announced.filter(|record| !record.is_tombstone()))
+            to_local_claimant(own, announced.filter(|record| !record.is_tombstone()))
         });
         let contenders: Vec<LocalClaimant<'_>> = contenders.collect();
         let mut records = Vec::new();
         if only.is_none() {
             let (service, protocol, port) = (claim.service.clone(), claim.protocol, claim.port);
-            records.extend(self.state.claimants(Claimants::OfService(service)));
-            records.extend(self.state.claimants(Claimants::Holding(protocol, port)));
+            records.extend(self.state.claimants(ClaimantGroup::OfService(service)));
+            records.extend(self.state.claimants(ClaimantGroup::Holding(protocol, port)));
             // Of the conflicting claims that are waiting, only one needs to be found. Take one more
             // than there are local claimants, since a local claimant's record under its former name
             // may look like a conflicting claim.
-            let waiting = self.state.claimants(Claimants::Waiting(protocol, port));
+            let waiting = self.state.claimants(ClaimantGroup::Waiting(protocol, port));
             let rivals = waiting.filter(|record| self.local_claims.conflicts_with(record, claim));
             records.extend(rivals.take(own.len() + 1));
         }
@@ -127,14 +133,14 @@ impl Replica {
         let has_other_hosts = records
             .iter()
             .any(|record| record.hostname != self.hostname);
-        let is_common_start = has_other_hosts && !self.has_old_records();
+        let is_common_start = has_other_hosts && !self.has_records_from_before_start();
         let may_be_junior = |holder: &Service| {
             is_common_start
                 || holder.hostname == self.hostname
                 || self.never_waiting.contains(&holder.hostname)
         };
         let local_claims = &mut self.local_claims;
-        if local_claims.decide(claim, &contenders, &records, may_be_junior, now.monotonic) {
+        if local_claims.decide_claim(claim, &contenders, &records, may_be_junior, now.monotonic) {
             self.outdated
                 .extend(own.iter().map(|(key, _)| (*key).clone()));
         }
@@ -172,7 +178,7 @@ impl Replica {
     /// Forgets the claims of instances that have gone.
     pub(super) fn sweep_claims(&mut self, now: Now) {
         let in_use = || self.instances.values().flat_map(claims_of).collect();
-        self.local_claims.sweep(in_use, now.monotonic);
+        self.local_claims.sweep_expired(in_use, now.monotonic);
     }
 }
 
@@ -180,7 +186,10 @@ fn claims_of(own: &LocalInstance) -> impl Iterator<Item = PortClaim> {
     LocalClaims::claims_of(&own.service).map(|(claim, _)| claim)
 }
 
-fn contender<'a>(own: &'a LocalInstance, announced: Option<&'a Service>) -> LocalClaimant<'a> {
+fn to_local_claimant<'a>(
+    own: &'a LocalInstance,
+    announced: Option<&'a Service>,
+) -> LocalClaimant<'a> {
     let check = match own.checked {
         false => ClaimCheckResult::Pending,
         true if own.service.is_alive() || own.can_serve => ClaimCheckResult::Passed,
@@ -188,7 +197,7 @@ fn contender<'a>(own: &'a LocalInstance, announced: Option<&'a Service>) -> Loca
     };
     LocalClaimant {
         service: &own.service,
-        program: own.program(),
+        program: own.workload(),
         created: own.first_created,
         announced,
         check,

@@ -71,7 +71,7 @@ impl Replica {
                 status: Status::Unknown,
                 ..record.clone()
             };
-            self.publish(unknown, now, Timestamp::EPOCH);
+            self.publish_record(unknown, now, Timestamp::EPOCH);
         }
     }
 
@@ -166,10 +166,10 @@ mod tests {
         meet(&mut doubting, 300, 301);
         trusting.member_up("peer", Kind::Ours, now(301));
         let (ours, theirs) = (doubting.snapshot(), trusting.snapshot());
-        assert!(ours.digest.differences(&theirs.digest).is_empty());
+        assert!(ours.digest.differing_buckets(&theirs.digest).is_empty());
         let empty = Replica::new("new", "c", [], now(301));
-        let all: Buckets = ours.digest.differences(&empty.snapshot().digest);
-        let offered = Vec::from_iter(ours.records_in(&all).map(|record| record.status));
+        let all: Buckets = ours.digest.differing_buckets(&empty.snapshot().digest);
+        let offered = Vec::from_iter(ours.records_in_buckets(&all).map(|record| record.status));
         assert_eq!(offered, [Alive, Alive, Draining]);
     }
 

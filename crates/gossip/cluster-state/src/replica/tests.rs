@@ -449,7 +449,7 @@ fn drained_instance_with_sessions_shows_its_failure_and_stays_drained() {
     replica.drain("1", None, now(102));
     for (result, announced) in [(Unhealthy, Unhealthy), (Alive, Draining)] {
         let mut service = service("me", "1", 0, result);
-        service.traits.set_sticky(&catalog::Sticky::OwnCookie);
+        service.traits.set_sticky(&catalog::StickyMode::OwnCookie);
         let update = LocalUpdate::Present {
             service,
             checked: true,
@@ -898,7 +898,7 @@ fn failing_instance_is_no_fallback_while_it_is_drained_or_has_crashed() {
     let mut replica = settled();
     let mut failing = service("me", "1", 0, Unhealthy);
     failing.traits.set_fallback();
-    failing.traits.set_sticky(&catalog::Sticky::OwnCookie);
+    failing.traits.set_sticky(&catalog::StickyMode::OwnCookie);
     let is_fallback = |replica: &TestReplica| {
         let record = replica.record("me", "1").unwrap();
         assert_eq!(record.status, Unhealthy);

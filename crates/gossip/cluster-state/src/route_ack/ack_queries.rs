@@ -12,13 +12,14 @@ use super::{AckResult, AckSubject, Confirmation, ExpectedRecord, RoutedState, St
 use crate::drains::InstanceKey;
 
 /// Backoff before a request is repeated.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
+const REQUEST_RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
 /// Maximum number of requests per burst, and the time between bursts. Limited because all responses
 /// return to this host.
 const BURST_REQUESTS_MAX: usize = 64;
 const BURST_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of concurrent confirmation queries. Further ones finish immediately, unconfirmed.
-const QUERIES_MAX: usize = 64;
+const CONCURRENT_QUERIES_MAX: usize = 64;
 /// Maximum unanswered requests of peers; beyond that the oldest is dropped.
 const PENDING_ACKS_MAX: usize = 1024;
 /// Lifetime of an unanswered request. A peer that still waits repeats it.
@@ -35,7 +36,7 @@ pub(crate) struct AckPeers {
 impl AckPeers {
     /// Collects all other members. `supports` tells whether an agent supports routing
     /// confirmations.
-    pub(crate) fn all(
+    pub(crate) fn from_members(
         snapshot: &Snapshot,
         subject: &AckSubject,
         supports: impl Fn(&str) -> bool,
@@ -133,11 +134,11 @@ impl RouteAcks {
     ) {
         let mut unanswered = BTreeMap::new();
         // Nothing is sent to this host itself.
-        unanswered.insert(us.to_owned(), (now + within, BACKOFF));
+        unanswered.insert(us.to_owned(), (now + within, REQUEST_RETRY_BACKOFF));
         for name in peers.to_ask {
-            unanswered.insert(name, (now, BACKOFF));
+            unanswered.insert(name, (now, REQUEST_RETRY_BACKOFF));
         }
-        let has_room = self.queries.len() < QUERIES_MAX;
+        let has_room = self.queries.len() < CONCURRENT_QUERIES_MAX;
         let inquiry = AckQuery {
             subject,
             began: now,
@@ -266,7 +267,7 @@ impl RouteAcks {
             if !inquiry.is_asked {
                 let expected = match &inquiry.subject {
                     AckSubject::OwnRecord(id) => settled(id).map(|expected| vec![expected]),
-                    AckSubject::Routing(routing) => Some(routing.expected()),
+                    AckSubject::Routing(routing) => Some(routing.expected_records()),
                 };
                 let Some(expected) = expected else {
                     continue;

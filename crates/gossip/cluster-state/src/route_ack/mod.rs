@@ -94,7 +94,7 @@ pub struct ExpectedRouting {
 }
 
 impl ExpectedRouting {
-    fn expected(&self) -> Vec<ExpectedRecord> {
+    fn expected_records(&self) -> Vec<ExpectedRecord> {
         let records = self.records.iter();
         let expected =
             records.map(|record| ExpectedRecord::from_record(record, Some(self.is_routed)));

@@ -33,7 +33,7 @@ impl ClusterMachine {
         let peers = if is_detached && !subject.needs_routes_here(snapshot) {
             AckPeers::default()
         } else {
-            AckPeers::all(snapshot, &subject, supports)
+            AckPeers::from_members(snapshot, &subject, supports)
         };
         self.route_acks.start_query(
             number,

@@ -13,7 +13,7 @@ use crate::{
 
 /// After the process or machine was paused for this long, all records of other hosts are dropped:
 /// peers keep tombstones for 3 h, and part of that may have passed before the pause.
-pub const SUSPEND_MAX: Duration = Duration::from_secs(3600);
+pub const SUSPEND_BEFORE_RESYNC: Duration = Duration::from_secs(3600);
 
 impl ClusterMachine {
     /// Sets the total time that the machine has been suspended since the start, where the monotonic
@@ -59,13 +59,13 @@ impl ClusterMachine {
     /// Short pauses add up until an exchange finds no difference.
     fn handle_pause(&mut self, pause: Duration, now: Now) {
         self.paused_total += pause;
-        if self.paused_total < SUSPEND_MAX {
+        if self.paused_total < SUSPEND_BEFORE_RESYNC {
             return;
         }
         let duration = cluster_time::humanize_seconds(self.paused_total.as_secs());
         warn!("this agent was paused for {duration}; requesting the data of other hosts again");
         self.paused_total = Duration::ZERO;
-        self.replica.forget_others(now);
+        self.replica.drop_remote_records(now);
         self.sync_scheduler
             .request_sync_until_answered(now.monotonic);
         self.apply_effects(now);
@@ -73,19 +73,19 @@ impl ClusterMachine {
 
     /// Reports a changed state of this host's clock.
     fn report_clock(&mut self, moved: Option<ClockOffset>) {
-        let correction = self.clock.correction();
+        let correction = self.clock.correction_seconds();
         let gauge = &self.counters.clock_correction_seconds;
         gauge.store(correction, Ordering::Relaxed);
         let logged = self.logged_correction;
         let news = (correction == 0) != (logged == 0)
-            || correction.abs_diff(logged) >= cluster_time::TOLERANCE.as_secs();
+            || correction.abs_diff(logged) >= cluster_time::CLOCK_OFFSET_TOLERANCE.as_secs();
         if news {
             self.logged_correction = correction;
             let side = if correction < 0 { "ahead of" } else { "behind" };
             let offset = cluster_time::humanize_seconds(correction.unsigned_abs());
             let summary = format!("this host's clock is {offset} {side} the cluster's time");
             self.clock_problem
-                .set((correction != 0).then(|| cluster_time::problem(summary)));
+                .set((correction != 0).then(|| cluster_time::clock_skew_problem(summary)));
         } else if let Some(moved) = moved {
             let moved = moved.seconds();
             let step = cluster_time::humanize_seconds(moved.unsigned_abs());
@@ -121,7 +121,7 @@ impl ClusterMachine {
             return;
         }
         for name in members.keys() {
-            if self.is_agent(name) && !self.clock.knows(name) {
+            if self.is_agent(name) && !self.clock.has_clock_of(name) {
                 self.sync_scheduler.enqueue(name, now.monotonic);
             }
         }

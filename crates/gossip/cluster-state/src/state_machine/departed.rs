@@ -21,17 +21,19 @@ impl ClusterMachine {
 
     /// Immediately requests a returning member's records if it had a primary instance (of a
     /// primary/standby service), since the stored records may still list that instance as healthy.
-    pub(super) fn verify_primaries(&mut self, name: &str, now: Now) {
+    pub(super) fn resync_if_had_primary(&mut self, name: &str, now: Now) {
         let host = self.snapshot().hosts.get(name);
-        let has_primary =
-            host.is_some_and(|host| host.live().any(|record| record.traits.closes_connections()));
+        let has_primary = host.is_some_and(|host| {
+            host.live_records()
+                .any(|record| record.traits.closes_connections())
+        });
         if has_primary && name != self.replica.hostname() {
             self.sync_scheduler.enqueue(name, now.monotonic);
         }
     }
 
     /// Ends the grace period of a dead host that might only have been cut off.
-    pub(crate) fn end_silence(&mut self, name: &str) {
-        self.replica.end_silence(name);
+    pub(crate) fn end_grace_period(&mut self, name: &str) {
+        self.replica.end_grace_period(name);
     }
 }

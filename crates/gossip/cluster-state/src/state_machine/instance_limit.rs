@@ -15,7 +15,7 @@ use problem::Problem;
 
 /// Delay between the removal of an instance and admitting waiting ones in its place, since those
 /// may be about to be removed too.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const ADMISSION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Enforces the per-host limits of instances and ports on the instances that this agent announces.
 #[derive(Debug, Default)]
@@ -87,7 +87,7 @@ impl InstanceQuota {
 
     fn schedule_retry(&mut self, now: Instant) {
         if !self.waiting.is_empty() {
-            self.retry_at.get_or_insert(now + RETRY_DELAY);
+            self.retry_at.get_or_insert(now + ADMISSION_RETRY_DELAY);
         }
     }
 
@@ -118,13 +118,13 @@ impl InstanceQuota {
     ) -> Vec<Problem> {
         let own = self.waiting.iter().map(|(host, waiting)| {
             let count = waiting.len();
-            problem(host).because(format!(
+            instance_limit_problem(host).because(format!(
                 "it announces {count} of its instances without ports, or not at all"
             ))
         });
         let others = overloaded.filter(|(host, _)| !self.waiting.contains_key(*host));
         let others = others.map(|(host, HostLoad { instances, ports })| {
-            problem(host).into_warning().because(format!(
+            instance_limit_problem(host).into_warning().because(format!(
                 "it announces at least {instances} instances with {ports} ports, and the excess is not routed"
             ))
         });
@@ -132,7 +132,7 @@ impl InstanceQuota {
     }
 }
 
-fn problem(host: &str) -> Problem {
+fn instance_limit_problem(host: &str) -> Problem {
     let what = format!(
         "{host} has reached the per-host limit: {HOST_INSTANCES_MAX} instances, or {HOST_PORTS_MAX} ports in all"
     );
@@ -191,7 +191,7 @@ mod tests {
         for number in 0..=FITTING {
             lab.local(0, checked(instance("h0", number, LARGE)));
         }
-        lab.run(RETRY_DELAY * 2);
+        lab.run(ADMISSION_RETRY_DELAY * 2);
         assert_eq!(ports_held(&lab, 1, FITTING - 1), LARGE);
         assert_eq!(ports_held(&lab, 1, FITTING), 0);
         let [problem] = &lab.hosts[0].core.limit_problems()[..] else {
@@ -204,7 +204,7 @@ mod tests {
         );
 
         lab.local(0, gone(0));
-        lab.run(RETRY_DELAY * 2);
+        lab.run(ADMISSION_RETRY_DELAY * 2);
         assert_eq!(ports_held(&lab, 1, FITTING), LARGE);
         assert_eq!(lab.hosts[0].core.limit_problems(), []);
     }
@@ -213,7 +213,7 @@ mod tests {
     fn receivers_of_an_unlimited_host_report_it_and_agree() {
         let mut lab = TestCluster::new(&[0, 0]);
         lab.join(1, 0);
-        lab.run(RETRY_DELAY);
+        lab.run(ADMISSION_RETRY_DELAY);
         // Each receiver gets the first records in another order, and the others from its peer.
         for (host, first) in [(0, 0..FITTING + 2), (1, 2..FITTING + 4)] {
             for number in first {
@@ -252,9 +252,9 @@ mod tests {
         assert!(quota.admit(update("b", elsewhere), start).is_some());
         assert!(quota.admit(update("a", 7), start).is_some());
         quota.admit(gone(0), start);
-        quota.admit(gone(ended), start + RETRY_DELAY / 2);
-        assert_eq!(quota.take_admitted(start + RETRY_DELAY), []);
-        let admitted = quota.take_admitted(start + RETRY_DELAY * 2);
+        quota.admit(gone(ended), start + ADMISSION_RETRY_DELAY / 2);
+        assert_eq!(quota.take_admitted(start + ADMISSION_RETRY_DELAY), []);
+        let admitted = quota.take_admitted(start + ADMISSION_RETRY_DELAY * 2);
         assert_eq!(admitted, [update("a", late)]);
         assert_eq!(quota.next_deadline(), None);
     }

@@ -34,13 +34,13 @@ use rand_pcg::Pcg64Mcg;
 use routes::LocalClaimState;
 use tracing::{debug, info, warn};
 
-pub use self::cluster_time::SUSPEND_MAX;
+pub use self::cluster_time::SUSPEND_BEFORE_RESYNC;
 use self::{instance_limit::InstanceQuota, step_timings::Timings};
 use crate::{
     cluster_time::ClusterClock,
     drains::{Drain, DrainOperation, HostDrain},
     member_meta::{Feature, Kind, MemberMeta},
-    readiness::ReturningPeers,
+    readiness::RestartingPeersWait,
     replica::{DrainResult, HoldOperation, RecordBroadcast, Replica, TooManyHolds},
     route_ack::{AckResult, RouteAcks},
     sync::{
@@ -60,10 +60,10 @@ const LOG_INTERVAL_MIN: Duration = Duration::from_secs(600);
 /// equal. Gossip alone can miss some joins in a burst, on either side.
 const JOINS_BEFORE_SYNC: usize = 8;
 /// Delay of the first extra exchange. Most of the joins arrive within this time.
-const SYNC_DELAY: Duration = Duration::from_secs(1);
+const EXTRA_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of names whose conflicts are reported.
-const CONFLICTS_MAX: usize = 64;
+const REPORTED_NAME_CONFLICTS_MAX: usize = 64;
 /// How long a name conflict is reported after it was last seen. Gossip does not signal when one
 /// ends.
 const CONFLICT_REPORT_TTL: Duration = Duration::from_secs(300);
@@ -148,7 +148,7 @@ pub struct Counters {
     pub timings: Timings,
 }
 
-fn add(counter: &AtomicU64, number: usize) {
+fn add_to_counter(counter: &AtomicU64, number: usize) {
     counter.fetch_add(u64::try_from(number).unwrap_or(u64::MAX), Ordering::Relaxed);
 }
 
@@ -161,7 +161,7 @@ pub struct ClusterMachine {
     limit_problems: Reporter,
     host_drain_problem: Reporter,
     initial_sync: InitialSync,
-    returning_peers: Option<ReturningPeers>,
+    returning_peers: Option<RestartingPeersWait>,
     new_member_sync: NewMemberSync,
     sync_scheduler: SyncScheduler,
     early_updates: EarlyUpdates,
@@ -190,7 +190,7 @@ impl ClusterMachine {
     /// Creates a state machine around `replica`. Equal seeds and equal inputs give equal behaviour.
     pub fn new(replica: Replica, counters: Arc<Counters>, seed: u64) -> Self {
         let mut host_drain_problem = Reporter::default();
-        host_drain_problem.set(replica.host_drain().map(HostDrain::problem));
+        host_drain_problem.set(replica.host_drain().map(HostDrain::reminder_problem));
         Self {
             host_drain_problem,
             initial_sync: InitialSync::default(),
@@ -364,7 +364,7 @@ impl ClusterMachine {
 
     /// Starts the wait for agents that may be restarting together with this one.
     pub fn await_peers(&mut self, now: Now) {
-        self.returning_peers = Some(ReturningPeers::new(now.monotonic));
+        self.returning_peers = Some(RestartingPeersWait::new(now.monotonic));
         self.replica.set_awaits_peers(true, now);
     }
 
@@ -378,8 +378,13 @@ impl ClusterMachine {
         self.complete_join(now);
         let replica = &self.replica;
         let (members, joined) = (replica.snapshot().members.size(), replica.has_joined());
-        let is_over = |peers: &mut ReturningPeers| {
-            peers.is_over(members, joined, replica.has_old_records(), now.monotonic)
+        let is_over = |peers: &mut RestartingPeersWait| {
+            peers.is_over(
+                members,
+                joined,
+                replica.has_records_from_before_start(),
+                now.monotonic,
+            )
         };
         if self.returning_peers.take_if(is_over).is_some() {
             self.replica.set_awaits_peers(false, now);
@@ -433,7 +438,8 @@ impl ClusterMachine {
                 }
                 self.joins_since_sync += 1;
                 if self.joins_since_sync == JOINS_BEFORE_SYNC {
-                    self.sync_scheduler.request_sync(now.monotonic + SYNC_DELAY);
+                    self.sync_scheduler
+                        .request_sync(now.monotonic + EXTRA_SYNC_DELAY);
                 }
                 self.new_member_sync
                     .member_joined(&member, now.monotonic, &mut self.rng);
@@ -445,7 +451,7 @@ impl ClusterMachine {
                 }
                 self.replica.member_up(&member.name, meta.kind, now);
                 self.apply_metadata(&member, &meta);
-                self.verify_primaries(&member.name, now);
+                self.resync_if_had_primary(&member.name, now);
             }
             Event::Contested => self.replica.name_conflict_suspected(now),
             Event::Updated(member) if member.name == self.replica.hostname() => {
@@ -473,7 +479,7 @@ impl ClusterMachine {
                 name,
                 existing,
                 claimed,
-            } => self.name_conflict(&name, existing, claimed, now),
+            } => self.handle_name_conflict(&name, existing, claimed, now),
             Event::Message(payload) => self.handle_record(&payload, now),
             Event::RemoteState { state, join } => self.handle_remote_state(&state, join, now),
         }
@@ -492,7 +498,7 @@ impl ClusterMachine {
         self.replica
             .set_tunnel_host(&member.name, meta.tunnel_host(member.addr));
         self.replica
-            .set_never_waits(&member.name, !meta.supports(Feature::WaitingClaims));
+            .set_member_claims_never_wait(&member.name, !meta.supports(Feature::WaitingClaims));
         if meta.supports(Feature::RoutingAcks) {
             self.routing_ack_peers.insert(member.name.clone());
         } else {
@@ -501,13 +507,21 @@ impl ClusterMachine {
     }
 
     /// Handles two live hosts with one name: the listed one, and another that is ignored.
-    fn name_conflict(&mut self, name: &str, existing: SocketAddr, claimed: SocketAddr, now: Now) {
+    fn handle_name_conflict(
+        &mut self,
+        name: &str,
+        existing: SocketAddr,
+        claimed: SocketAddr,
+        now: Now,
+    ) {
         let ours = name == self.replica.hostname();
         if ours {
-            add(&self.counters.name_conflicts, 1);
+            add_to_counter(&self.counters.name_conflicts, 1);
             self.replica.name_conflict_confirmed(now);
         }
-        if self.name_conflicts.len() >= CONFLICTS_MAX && !self.name_conflicts.contains_key(name) {
+        if self.name_conflicts.len() >= REPORTED_NAME_CONFLICTS_MAX
+            && !self.name_conflicts.contains_key(name)
+        {
             return;
         }
         let whose = if ours {
@@ -529,7 +543,7 @@ impl ClusterMachine {
 
     /// Problems of hosts with too many instances or ports.
     pub(crate) fn limit_problems(&self) -> Vec<Problem> {
-        self.quota.problems(self.replica.overloaded())
+        self.quota.problems(self.replica.overloaded_hosts())
     }
 
     /// Carries out what the replica has decided: writes log lines and counts, and turns the rest
@@ -542,15 +556,15 @@ impl ClusterMachine {
         self.replica.review_loopback_ports(now);
         self.replica.review_claims(now);
         let effects = std::mem::take(&mut self.replica.effects);
-        add(&self.counters.records_broadcast, effects.broadcasts.len());
-        add(&self.counters.changes, effects.changes.len());
-        add(&self.counters.records_rejected, effects.rejected.len());
+        add_to_counter(&self.counters.records_broadcast, effects.broadcasts.len());
+        add_to_counter(&self.counters.changes, effects.changes.len());
+        add_to_counter(&self.counters.records_rejected, effects.rejected.len());
         for id in effects.undrained {
             info!(instance = id, "no longer draining: the timeout has passed");
         }
         if let Some(drains) = self.replica.take_changed_drains() {
             self.actions.push(Action::StoreDrains(drains));
-            let problem = self.replica.host_drain().map(HostDrain::problem);
+            let problem = self.replica.host_drain().map(HostDrain::reminder_problem);
             self.host_drain_problem.set(problem);
         }
         for news in effects.broadcasts {
@@ -567,7 +581,7 @@ impl ClusterMachine {
                 urgent: !record.is_alive(),
             };
             self.actions.push(Action::Broadcast {
-                key: key(&record),
+                key: broadcast_key(&record),
                 payload: received.unwrap_or_else(|| json::encode_service(&record).into()),
                 priority,
             });
@@ -576,7 +590,7 @@ impl ClusterMachine {
             .extend(effects.changes.into_iter().map(Action::Changed));
         let mut unconfirmed: BTreeMap<String, Vec<Arc<Service>>> = BTreeMap::new();
         for (record, why) in effects.rejected {
-            if why == RecordRejection::NoRoom {
+            if why == RecordRejection::TooManyInstances {
                 // Already reported as a problem of that host.
                 continue;
             }
@@ -625,7 +639,7 @@ impl ClusterMachine {
 
 /// Key of a broadcast: a newer record of the same instance replaces an older one that is still
 /// queued.
-fn key(record: &Service) -> String {
+fn broadcast_key(record: &Service) -> String {
     format!("{}/{}", record.hostname, record.id)
 }
 

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use catalog::{Digest, ExpiryPolicy, Now, Service, Status, json};
 use tracing::{debug, warn};
 
-use super::{Action, ClusterMachine, JOINS_BEFORE_SYNC, add};
+use super::{Action, ClusterMachine, JOINS_BEFORE_SYNC, add_to_counter};
 use crate::{
     attachment_state::Attachment,
     route_ack::ExpectedRecord,
     sync::{
-        anti_entropy::{self, Message, TableComparison},
+        anti_entropy::{self, MemberTableComparison, Message},
         short_status_message::StatusUpdate,
     },
 };
@@ -34,7 +34,7 @@ impl ClusterMachine {
         if Message::has_magic(payload) {
             return self.handle_exchange(payload, false, now);
         }
-        add(&self.counters.records_received, 1);
+        add_to_counter(&self.counters.records_received, 1);
         match json::decode_service(payload) {
             Ok(record) => {
                 let record = Arc::new(record);
@@ -54,18 +54,19 @@ impl ClusterMachine {
     /// Handles a status update. If this host does not hold the record, it has missed a message, and
     /// asks the record's origin.
     fn handle_status_update(&mut self, payload: &Bytes, now: Now) {
-        add(&self.counters.records_received, 1);
+        add_to_counter(&self.counters.records_received, 1);
         let Some(update) = StatusUpdate::decode(payload) else {
-            add(&self.counters.records_undecodable, 1);
+            add_to_counter(&self.counters.records_undecodable, 1);
             return;
         };
         let stored = self.replica.record(&update.hostname, &update.id);
         match stored.and_then(|stored| update.applied_to(stored)) {
             Some(record) => self.replica.merge_remote(record, now),
             None if update.status == Status::Tombstone
-                && self.snapshot().dropped_until(&update.hostname) >= Some(update.updated) => {}
+                && self.snapshot().newest_dropped_tombstone(&update.hostname)
+                    >= Some(update.updated) => {}
             None => {
-                add(&self.counters.updates_unusable, 1);
+                add_to_counter(&self.counters.updates_unusable, 1);
                 let snapshot = self.snapshot();
                 match snapshot.members.get(update.hostname.as_str()) {
                     _ if *snapshot.hostname == *update.hostname => {}
@@ -127,7 +128,7 @@ impl ClusterMachine {
         self.apply_effects(now);
         // The sender includes this host's records only while it lists this host as alive.
         let own_roots = [
-            self.snapshot().root_of_others(),
+            self.snapshot().digest_root_of_other_hosts(),
             self.snapshot().digest.root(),
         ];
         let is_same = root.is_none_or(|root| own_roots.contains(&root));
@@ -142,7 +143,7 @@ impl ClusterMachine {
         let (head, message) = match Message::decode(bytes) {
             Ok(read) => read,
             Err(error) => {
-                add(&self.counters.records_undecodable, 1);
+                add_to_counter(&self.counters.records_undecodable, 1);
                 if self.log_limit.allows("exchange", now.monotonic) {
                     warn!(%error, remedy = "run the same version on all hosts", "dropped a peer's message");
                 }
@@ -162,12 +163,12 @@ impl ClusterMachine {
             | Message::Query { .. }
             | Message::QueryAnswer { .. } => {}
             Message::Same { members } => {
-                add(&self.counters.exchanges_same, 1);
-                self.initial_sync.already_equal();
-                self.compare_tables(from, members, now);
+                add_to_counter(&self.counters.exchanges_same, 1);
+                self.initial_sync.mark_in_sync();
+                self.exchange_member_tables_if_different(from, members, now);
             }
             Message::Digest { members, digest } => {
-                self.compare_tables(from, members, now);
+                self.exchange_member_tables_if_different(from, members, now);
                 self.handle_digest(&head, digest, join, now);
             }
             Message::Outline(outline) => {
@@ -224,7 +225,7 @@ impl ClusterMachine {
             self.new_member_sync.exchange_completed();
             // The follow-up exchange of member tables (`NotCompared`) must not cancel the syncs
             // that the first exchange requested.
-            if *members != TableComparison::NotCompared {
+            if *members != MemberTableComparison::NotCompared {
                 self.sync_scheduler.exchange_completed();
             }
         }
@@ -244,13 +245,16 @@ impl ClusterMachine {
         join: bool,
         now: Now,
     ) {
-        add(&self.counters.exchanges_different, 1);
+        add_to_counter(&self.counters.exchanges_different, 1);
         let ours = self.replica.snapshot();
-        let differing = ours.digest.differences(&digest);
-        let many_differ = differing.len() > anti_entropy::NORMAL_DIFFERENCES_MAX;
+        let differing = ours.digest.differing_buckets(&digest);
+        let many_differ = differing.len() > anti_entropy::NORMAL_DIFFERING_BUCKETS_MAX;
         // If the peer keeps more records of a host over its instance limit than this host does, no
         // exchange can remove the difference.
-        let is_lasting = self.replica.overloaded().any(|(_, load)| load.is_full());
+        let is_lasting = self
+            .replica
+            .overloaded_hosts()
+            .any(|(_, load)| load.is_full());
         if many_differ && !is_lasting {
             // The peer may have missed many records, too.
             self.sync_scheduler.request_sync(now.monotonic);
@@ -262,7 +266,8 @@ impl ClusterMachine {
         );
         // A starting agent is ready only once the records of these buckets have arrived.
         if !self.replica.has_joined() {
-            self.initial_sync.expect(digest, head.clock, &differing);
+            self.initial_sync
+                .expect_records(digest, head.clock, &differing);
         }
         if many_differ && join && ours.members.size() > SEED_SYNC_MEMBERS_MAX {
             // All starting agents contact the same few seeds, and any other member can send
@@ -302,12 +307,17 @@ impl ClusterMachine {
     /// Starts a full exchange of member tables if a digest-only exchange found that they differ.
     /// The new exchange does not compare the tables again, so that two hosts whose tables cannot
     /// converge do not exchange them forever.
-    fn compare_tables(&mut self, with: &str, members: TableComparison, now: Now) {
+    fn exchange_member_tables_if_different(
+        &mut self,
+        with: &str,
+        members: MemberTableComparison,
+        now: Now,
+    ) {
         let soon = self.tables_exchanged.is_some_and(|at| {
             now.monotonic.saturating_duration_since(at) < TABLE_EXCHANGE_INTERVAL_MIN
         });
-        let differ = members == TableComparison::Differ;
-        if members == TableComparison::Same {
+        let differ = members == MemberTableComparison::Differ;
+        if members == MemberTableComparison::Same {
             self.joins_since_sync = 0;
         } else if differ && self.joins_since_sync >= JOINS_BEFORE_SYNC {
             self.sync_scheduler.request_sync(now.monotonic);
@@ -344,7 +354,7 @@ impl ClusterMachine {
         records: Vec<Result<Service, json::DecodeError>>,
         now: Now,
     ) -> Vec<Service> {
-        add(&self.counters.records_received, records.len());
+        add_to_counter(&self.counters.records_received, records.len());
         let mut readable = Vec::with_capacity(records.len());
         for record in records {
             match record {
@@ -363,7 +373,7 @@ impl ClusterMachine {
     }
 
     fn count_undecodable(&mut self, subject: &str, error: &json::DecodeError, now: Now) {
-        add(&self.counters.records_undecodable, 1);
+        add_to_counter(&self.counters.records_undecodable, 1);
         // Rate-limit by kind of error: malformed data differs each time, and would flood the log.
         let kind = match error {
             json::DecodeError::Syntax(_) => "syntax",

@@ -1,12 +1,12 @@
 use std::sync::atomic::Ordering;
 
-use catalog::{Author, CatalogState, Status};
+use catalog::{CatalogState, RecordAuthor, Status};
 use proptest::prelude::*;
 
 use super::*;
 use crate::{
     route_ack::{AckSubject, ExpectedRouting},
-    sync::anti_entropy::{self, TableComparison},
+    sync::anti_entropy::{self, MemberTableComparison},
     test_cluster::{PauseKind, TestCluster, address, agent, checked, member, now, service},
 };
 
@@ -79,10 +79,14 @@ fn resumed_records_are_checked_by_the_first_input() {
     let mut state = CatalogState::new("us", "c");
     for host in ["us", "other"] {
         state.member_up(host, ExpiryPolicy::Membership, now(later));
-        let stored = state.apply(record(host, later), Author::Own, now(later));
+        let stored = state.apply(record(host, later), RecordAuthor::Own, now(later));
         stored.expect("own records are always accepted");
     }
-    let mut core = ClusterMachine::new(Replica::resumed(state, now(100)), Arc::default(), 1);
+    let mut core = ClusterMachine::new(
+        Replica::from_existing_state(state, now(100)),
+        Arc::default(),
+        1,
+    );
     core.handle_local_update(checked(record("us", 0)), now(100));
     assert_eq!(core.snapshot().service("other", "s"), None);
     let ours = core.snapshot().service("us", "s").map(|own| own.updated);
@@ -313,7 +317,7 @@ fn joining_agent_compares_clocks_at_once() {
     lab.join(host, 0);
     lab.run(SECOND);
     let peers = lab.hosts[..8].iter();
-    let peers = peers.filter(|peer| lab.hosts[host].core.clock.knows(&peer.name));
+    let peers = peers.filter(|peer| lab.hosts[host].core.clock.has_clock_of(&peer.name));
     assert!(peers.count() >= 1);
 }
 
@@ -420,7 +424,7 @@ fn many_joins_cause_exchanges_until_the_member_tables_agree() {
             .filter(|action| matches!(action, Action::CatchUp(_)))
             .count()
     };
-    let replied = |core: &mut ClusterMachine, members: TableComparison, at: u64| {
+    let replied = |core: &mut ClusterMachine, members: MemberTableComparison, at: u64| {
         let head = anti_entropy::MessageHeader {
             from: "m1".to_owned(),
             clock: now(at).wall,
@@ -436,13 +440,13 @@ fn many_joins_cause_exchanges_until_the_member_tables_agree() {
     assert_eq!(caught_up(&mut core, 110), 0, "more joins may follow");
     assert_eq!(caught_up(&mut core, 111), 1);
     for at in 112..115 {
-        replied(&mut core, TableComparison::Differ, at - 1);
-        replied(&mut core, TableComparison::NotCompared, at - 1);
+        replied(&mut core, MemberTableComparison::Differ, at - 1);
+        replied(&mut core, MemberTableComparison::NotCompared, at - 1);
         assert_eq!(caught_up(&mut core, at), 1);
     }
-    replied(&mut core, TableComparison::Same, 120);
+    replied(&mut core, MemberTableComparison::Same, 120);
     assert_eq!(caught_up(&mut core, 130), 0);
-    replied(&mut core, TableComparison::Differ, 130);
+    replied(&mut core, MemberTableComparison::Differ, 130);
     assert_eq!(caught_up(&mut core, 140), 0, "no further exchange");
 }
 

@@ -46,34 +46,34 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use catalog::{
-    BUCKETS_BYTES, Buckets, Digest, HOST_DIGEST_BYTES, HostDigestComparison, HostDigests, Service,
-    Snapshot, Timestamp, bucket_of, decode_buckets, encode_buckets, json,
+    BUCKET_BITMAP_BYTES, Buckets, Digest, HOST_DIGEST_BYTES, HostDigestComparison, HostDigests,
+    Service, Snapshot, Timestamp, bucket_of, decode_buckets, encode_buckets, json,
 };
 use data_encoding::BASE64;
 use memberlist::STREAM_USER_BYTES_MAX;
 
 /// First byte of the messages between agents. Neither JSON nor a Serf message begins with it: Serf
 /// numbers its message types from 0.
-pub(crate) const MAGIC: u8 = 0xd1;
-const ROOT: u8 = b'R';
-const SAME: u8 = b'S';
-const DIGEST: u8 = b'D';
-const OFFER: u8 = b'O';
-const ANSWER: u8 = b'A';
-const OUTLINE: u8 = b'H';
-const WANT: u8 = b'W';
-const CONFIRM: u8 = b'C';
-const CONFIRMED: u8 = b'K';
-const CONFIRM_ROUTING: u8 = b'V';
-const REACH: u8 = b'Q';
-const REACHED: u8 = b'E';
-const FOLLOW: u8 = b'F';
-const NEWS: u8 = b'N';
-const QUERY: u8 = b'?';
-const QUERY_ANSWER: u8 = b'!';
+pub(crate) const MAGIC_BYTE: u8 = 0xd1;
+const KIND_ROOT: u8 = b'R';
+const KIND_SAME: u8 = b'S';
+const KIND_DIGEST: u8 = b'D';
+const KIND_OFFER: u8 = b'O';
+const KIND_ANSWER: u8 = b'A';
+const KIND_HOST_DIGESTS: u8 = b'H';
+const KIND_WANT: u8 = b'W';
+const KIND_CONFIRM: u8 = b'C';
+const KIND_CONFIRMED: u8 = b'K';
+const KIND_CONFIRM_ROUTING: u8 = b'V';
+const KIND_REACH_REQUEST: u8 = b'Q';
+const KIND_REACH_REPORT: u8 = b'E';
+const KIND_FOLLOW: u8 = b'F';
+const KIND_FEED_UPDATE: u8 = b'N';
+const KIND_QUERY: u8 = b'?';
+const KIND_QUERY_RESPONSE: u8 = b'!';
 
 /// Up to this many differing buckets are normal: records change all the time.
-pub const NORMAL_DIFFERENCES_MAX: usize = 8;
+pub const NORMAL_DIFFERING_BUCKETS_MAX: usize = 8;
 
 /// Start of the JSON field in a hello that holds the Base64-encoded root message.
 const HELLO_ROOT_FIELD: &str = ",\"Exchange\":\"";
@@ -85,7 +85,7 @@ const HOST_DIGESTS_MAX: usize = STREAM_USER_BYTES_MAX / 2 / HOST_DIGEST_BYTES;
 /// Bytes of records after which a message is complete; half of the maximum of a stream message.
 const BATCH_BYTES: usize = 512 * 1024;
 /// Maximum size of a message without its records.
-const OVERHEAD_BYTES: usize = 1024;
+const MESSAGE_OVERHEAD_BYTES: usize = 1024;
 /// Maximum messages sent in response to one message; the next exchange brings the rest.
 const RESPONSE_MESSAGES_MAX: usize = 64;
 
@@ -100,7 +100,7 @@ pub struct MessageHeader {
 
 /// Result of comparing two member tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TableComparison {
+pub enum MemberTableComparison {
     /// The member tables are equal.
     Same = 0,
     /// The member tables differ.
@@ -136,12 +136,12 @@ pub enum Message {
     /// The responder has the same records.
     Same {
         /// Comparison with the responder's member table.
-        members: TableComparison,
+        members: MemberTableComparison,
     },
     /// The responder has other records.
     Digest {
         /// Comparison with the responder's member table.
-        members: TableComparison,
+        members: MemberTableComparison,
         /// Hashes of the responder's buckets.
         digest: Box<Digest>,
     },
@@ -229,7 +229,7 @@ pub enum MessageDecodeError {
 impl Message {
     /// Whether `bytes` are a message of this protocol and not JSON.
     pub fn has_magic(bytes: &[u8]) -> bool {
-        bytes.first() == Some(&MAGIC)
+        bytes.first() == Some(&MAGIC_BYTE)
     }
 
     /// Encodes the message for the wire.
@@ -238,19 +238,20 @@ impl Message {
             Self::Root { records, members } => {
                 let members = members.map(u64::to_le_bytes);
                 let members = members.as_slice().as_flattened();
-                (ROOT, [&records.to_le_bytes()[..], members].concat())
+                (KIND_ROOT, [&records.to_le_bytes()[..], members].concat())
             }
-            Self::Same { members } => (SAME, vec![*members as u8]),
-            Self::Digest { members, digest } => {
-                (DIGEST, [&[*members as u8][..], &digest.to_bytes()].concat())
-            }
+            Self::Same { members } => (KIND_SAME, vec![*members as u8]),
+            Self::Digest { members, digest } => (
+                KIND_DIGEST,
+                [&[*members as u8][..], &digest.to_bytes()].concat(),
+            ),
             Self::Offer { buckets, records } => {
-                (OFFER, [&encode_buckets(buckets)[..], records].concat())
+                (KIND_OFFER, [&encode_buckets(buckets)[..], records].concat())
             }
-            Self::Answer { records } => (ANSWER, records.to_vec()),
-            Self::Outline(outline) => (OUTLINE, outline.to_bytes()),
+            Self::Answer { records } => (KIND_ANSWER, records.to_vec()),
+            Self::Outline(outline) => (KIND_HOST_DIGESTS, outline.to_bytes()),
             Self::Want(hosts) => (
-                WANT,
+                KIND_WANT,
                 hosts.iter().flat_map(|hash| hash.to_le_bytes()).collect(),
             ),
             Self::Confirm {
@@ -258,17 +259,17 @@ impl Message {
                 is_routed,
                 records,
             } => {
-                let kind = is_routed.map_or(CONFIRM, |_| CONFIRM_ROUTING);
+                let kind = is_routed.map_or(KIND_CONFIRM, |_| KIND_CONFIRM_ROUTING);
                 let flag = is_routed.map(u8::from);
                 (
                     kind,
                     [&number.to_le_bytes(), flag.as_slice(), records].concat(),
                 )
             }
-            Self::Confirmed { number } => (CONFIRMED, number.to_le_bytes().to_vec()),
-            Self::Reach { address } => (REACH, address.to_vec()),
+            Self::Confirmed { number } => (KIND_CONFIRMED, number.to_le_bytes().to_vec()),
+            Self::Reach { address } => (KIND_REACH_REQUEST, address.to_vec()),
             Self::Follow { position, host_key } => {
-                (FOLLOW, [&position.to_bytes()[..], host_key].concat())
+                (KIND_FOLLOW, [&position.to_bytes()[..], host_key].concat())
             }
             Self::News {
                 position,
@@ -276,13 +277,16 @@ impl Message {
                 records,
             } => {
                 let flag = [u8::from(*is_whole)];
-                (NEWS, [&position.to_bytes()[..], &flag, records].concat())
+                (
+                    KIND_FEED_UPDATE,
+                    [&position.to_bytes()[..], &flag, records].concat(),
+                )
             }
-            Self::Reached { report } => (REACHED, report.to_vec()),
-            Self::Query { question } => (QUERY, question.to_vec()),
-            Self::QueryAnswer { answer } => (QUERY_ANSWER, answer.to_vec()),
+            Self::Reached { report } => (KIND_REACH_REPORT, report.to_vec()),
+            Self::Query { question } => (KIND_QUERY, question.to_vec()),
+            Self::QueryAnswer { answer } => (KIND_QUERY_RESPONSE, answer.to_vec()),
         };
-        let mut out = vec![MAGIC, kind];
+        let mut out = vec![MAGIC_BYTE, kind];
         head.write(&mut out);
         out.extend(body);
         out.into()
@@ -293,7 +297,7 @@ impl Message {
     /// # Errors
     /// The message is truncated, too long, or of an unknown kind.
     pub fn decode(bytes: &Bytes) -> Result<(MessageHeader, Self), MessageDecodeError> {
-        let [MAGIC, kind, ..] = **bytes else {
+        let [MAGIC_BYTE, kind, ..] = **bytes else {
             return Err(MessageDecodeError::Head);
         };
         let (head, body) =
@@ -305,38 +309,34 @@ impl Message {
 
     fn decode_body(kind: u8, body: Bytes) -> Option<Self> {
         Some(match kind {
-            ROOT => {
-                let (records, rest) = read_number(&body)?;
+            KIND_ROOT => {
+                let (records, rest) = read_u64(&body)?;
                 let members = match rest {
                     [] => None,
-                    rest => Some(read_exact_number(rest)?),
+                    rest => Some(read_exact_u64(rest)?),
                 };
                 Self::Root { records, members }
             }
-            SAME => match read_table_comparison(&body)? {
+            KIND_SAME => match read_table_comparison(&body)? {
                 (members, []) => Self::Same { members },
                 _ => return None,
             },
-            DIGEST => {
+            KIND_DIGEST => {
                 let (members, rest) = read_table_comparison(&body)?;
                 let digest = Box::new(Digest::from_bytes(rest)?);
                 Self::Digest { members, digest }
             }
-            OFFER => Self::Offer {
-                buckets: decode_buckets(body.get(..BUCKETS_BYTES)?)?,
-                records: body.slice(BUCKETS_BYTES..),
+            KIND_OFFER => Self::Offer {
+                buckets: decode_buckets(body.get(..BUCKET_BITMAP_BYTES)?)?,
+                records: body.slice(BUCKET_BITMAP_BYTES..),
             },
-            ANSWER => Self::Answer { records: body },
-            OUTLINE => Self::Outline(HostDigests::from_bytes(&body)?),
-            WANT => Self::Want(
-                body.chunks(8)
-                    .map(read_exact_number)
-                    .collect::<Option<_>>()?,
-            ),
-            CONFIRM | CONFIRM_ROUTING => {
-                let (number, rest) = read_number(&body)?;
+            KIND_ANSWER => Self::Answer { records: body },
+            KIND_HOST_DIGESTS => Self::Outline(HostDigests::from_bytes(&body)?),
+            KIND_WANT => Self::Want(body.chunks(8).map(read_exact_u64).collect::<Option<_>>()?),
+            KIND_CONFIRM | KIND_CONFIRM_ROUTING => {
+                let (number, rest) = read_u64(&body)?;
                 let (is_routed, records) = match rest {
-                    records if kind == CONFIRM => (None, records),
+                    records if kind == KIND_CONFIRM => (None, records),
                     [flag @ (0 | 1), records @ ..] => (Some(*flag == 1), records),
                     _ => return None,
                 };
@@ -346,16 +346,16 @@ impl Message {
                     records: body.slice_ref(records),
                 }
             }
-            CONFIRMED => Self::Confirmed {
-                number: read_exact_number(&body)?,
+            KIND_CONFIRMED => Self::Confirmed {
+                number: read_exact_u64(&body)?,
             },
-            REACH => Self::Reach { address: body },
-            FOLLOW => {
+            KIND_REACH_REQUEST => Self::Reach { address: body },
+            KIND_FOLLOW => {
                 let (position, host_key) = FeedPosition::read(&body)?;
                 let host_key = body.slice_ref(host_key);
                 Self::Follow { position, host_key }
             }
-            NEWS => match FeedPosition::read(&body)? {
+            KIND_FEED_UPDATE => match FeedPosition::read(&body)? {
                 (position, [flag @ (0 | 1), records @ ..]) => Self::News {
                     position,
                     is_whole: *flag == 1,
@@ -363,9 +363,9 @@ impl Message {
                 },
                 _ => return None,
             },
-            REACHED => Self::Reached { report: body },
-            QUERY => Self::Query { question: body },
-            QUERY_ANSWER => Self::QueryAnswer { answer: body },
+            KIND_REACH_REPORT => Self::Reached { report: body },
+            KIND_QUERY => Self::Query { question: body },
+            KIND_QUERY_RESPONSE => Self::QueryAnswer { answer: body },
             _ => return None,
         })
     }
@@ -374,7 +374,7 @@ impl Message {
 impl FeedPosition {
     /// Returns the position in `request`, if it is a [`Message::Follow`].
     pub(crate) fn from_request(request: &Bytes) -> Option<Self> {
-        if request.get(1) != Some(&FOLLOW) {
+        if request.get(1) != Some(&KIND_FOLLOW) {
             return None;
         }
         match Message::decode(request).ok()? {
@@ -389,10 +389,10 @@ impl FeedPosition {
     }
 
     fn read(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let (root, rest) = read_number(bytes)?;
-        let (version, rest) = read_number(rest)?;
-        let (members, rest) = read_number(rest)?;
-        let (keys, rest) = read_number(rest)?;
+        let (root, rest) = read_u64(bytes)?;
+        let (version, rest) = read_u64(rest)?;
+        let (members, rest) = read_u64(rest)?;
+        let (keys, rest) = read_u64(rest)?;
         Some((
             Self {
                 root,
@@ -446,20 +446,20 @@ fn read_name(bytes: &Bytes) -> Option<(String, Bytes)> {
     Some((name, bytes.slice(1 + length..)))
 }
 
-fn read_number(bytes: &[u8]) -> Option<(u64, &[u8])> {
+fn read_u64(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (number, rest) = bytes.split_first_chunk()?;
     Some((u64::from_le_bytes(*number), rest))
 }
 
-fn read_exact_number(bytes: &[u8]) -> Option<u64> {
+fn read_exact_u64(bytes: &[u8]) -> Option<u64> {
     bytes.try_into().ok().map(u64::from_le_bytes)
 }
 
-fn read_table_comparison(bytes: &[u8]) -> Option<(TableComparison, &[u8])> {
+fn read_table_comparison(bytes: &[u8]) -> Option<(MemberTableComparison, &[u8])> {
     let all = [
-        TableComparison::Same,
-        TableComparison::Differ,
-        TableComparison::NotCompared,
+        MemberTableComparison::Same,
+        MemberTableComparison::Differ,
+        MemberTableComparison::NotCompared,
     ];
     let members = all.get(usize::from(*bytes.first()?))?;
     Some((*members, &bytes[1..]))
@@ -481,7 +481,7 @@ pub fn hello_message(ours: &Snapshot, clock: Timestamp) -> Bytes {
     if let Some((name, host)) = ours.hosts.get_key_value(&ours.hostname) {
         own.hosts.insert_mut(name.clone(), host.clone());
     }
-    let mut state = json::encode_replica(&own);
+    let mut state = json::encode_push_pull_state(&own);
     if state.pop() == Some('}') {
         state.push_str(HELLO_ROOT_FIELD);
         BASE64.encode_append(&opening_message(ours, clock, None), &mut state);
@@ -508,18 +508,18 @@ pub fn reply(ours: &Snapshot, theirs: &Bytes, clock: Timestamp) -> Bytes {
     let root = root_from_hello(theirs);
     let theirs = root.as_ref().unwrap_or(theirs);
     if !Message::has_magic(theirs) {
-        return json::encode_replica(ours).into();
+        return json::encode_push_pull_state(ours).into();
     }
     let same = match Message::decode(theirs) {
         Ok((_, Message::Root { records, .. })) => records == ours.digest.root(),
         _ => false,
     };
-    respond_to_root(ours, same, TableComparison::NotCompared, clock)
+    respond_to_root(ours, same, MemberTableComparison::NotCompared, clock)
 }
 
 /// Builds the reply to an opening message that has a hash of the member table instead of the table;
 /// `None` if `theirs` is not such a message. `members` is the hash of this host's member table.
-pub fn brief_reply(
+pub fn reply_without_member_table(
     ours: &Snapshot,
     theirs: &Bytes,
     clock: Timestamp,
@@ -535,9 +535,9 @@ pub fn brief_reply(
     };
     let same = records == ours.digest.root();
     let members = if their_members == members {
-        TableComparison::Same
+        MemberTableComparison::Same
     } else {
-        TableComparison::Differ
+        MemberTableComparison::Differ
     };
     Some(respond_to_root(ours, same, members, clock))
 }
@@ -545,7 +545,7 @@ pub fn brief_reply(
 fn respond_to_root(
     ours: &Snapshot,
     same: bool,
-    members: TableComparison,
+    members: MemberTableComparison,
     clock: Timestamp,
 ) -> Bytes {
     let message = if same {
@@ -561,7 +561,7 @@ fn respond_to_root(
 
 /// Returns the messages for a peer whose digest differs from this host's in `buckets`.
 pub fn respond_to_digest(ours: &Snapshot, buckets: &Buckets, clock: Timestamp) -> Vec<Bytes> {
-    if buckets.len() <= NORMAL_DIFFERENCES_MAX || ours.hosts.size() > HOST_DIGESTS_MAX {
+    if buckets.len() <= NORMAL_DIFFERING_BUCKETS_MAX || ours.hosts.size() > HOST_DIGESTS_MAX {
         return encode_offers(ours, buckets, clock);
     }
     vec![Message::Outline(ours.host_digests()).encode(&MessageHeader::from_snapshot(ours, clock))]
@@ -576,7 +576,7 @@ pub fn respond_to_host_digests(
     let HostDigestComparison {
         offered,
         mut wanted,
-    } = ours.compare(theirs);
+    } = ours.compare_host_digests(theirs);
     wanted.truncate(STREAM_USER_BYTES_MAX / 2 / size_of::<u64>());
     let head = MessageHeader::from_snapshot(ours, clock);
     let want = (!wanted.is_empty()).then(|| Message::Want(wanted).encode(&head));
@@ -599,7 +599,7 @@ fn encode_offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<
         .iter()
         .map(|bucket| (*bucket, Vec::new()))
         .collect();
-    let records = ours.records_in(differing);
+    let records = ours.records_in_buckets(differing);
     for record in records.filter(|record| !record.is_tombstone()) {
         by_bucket.entry(bucket_of(record)).or_default().push(record);
     }
@@ -683,7 +683,7 @@ impl RecordBatch {
     /// Appends a record. Returns `false` if it does not fit into the message.
     fn push(&mut self, record: &Service) -> bool {
         let record = json::encode_service(record);
-        let fits = self.text.len() + record.len() + OVERHEAD_BYTES <= STREAM_USER_BYTES_MAX;
+        let fits = self.text.len() + record.len() + MESSAGE_OVERHEAD_BYTES <= STREAM_USER_BYTES_MAX;
         if fits {
             self.text.push(if self.text.is_empty() { '[' } else { ',' });
             self.text.push_str(&record);

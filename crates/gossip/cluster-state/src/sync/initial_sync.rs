@@ -9,12 +9,12 @@ use std::{
 use catalog::{Buckets, Digest, Service, Snapshot, Timestamp, bucket_of};
 
 /// How long to wait for the cluster's records after the first join.
-const RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
+const INITIAL_RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The sync counts as complete if at most one in this many of the initially differing digest
 /// buckets still differs: the records of a large cluster change all the time.
 const BUCKETS_PER_TOLERATED_DIFFERENCE: usize = 64;
 /// If more buckets than this differ, they are not searched for records that have changed meanwhile.
-const COMPARED_MAX: usize = 64;
+const COMPARED_BUCKETS_MAX: usize = 64;
 
 /// The state of the first join.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ struct ExpectedRecords {
 impl InitialSync {
     /// Sets the records to wait for: another agent held those of `digest` at the time `taken_at`.
     /// They differ from this host's in the buckets `missing`.
-    pub fn expect(&mut self, digest: Box<Digest>, taken_at: Timestamp, missing: &Buckets) {
+    pub fn expect_records(&mut self, digest: Box<Digest>, taken_at: Timestamp, missing: &Buckets) {
         let tolerated = missing.len() / BUCKETS_PER_TOLERATED_DIFFERENCE;
         self.expected = Some(ExpectedRecords {
             digest,
@@ -46,13 +46,13 @@ impl InitialSync {
     }
 
     /// Ends the wait: another agent holds the same records as this host.
-    pub fn already_equal(&mut self) {
+    pub fn mark_in_sync(&mut self) {
         self.expected = None;
     }
 
     /// Starts the timeout after the first join was tried.
     pub fn join_tried(&mut self, now: Instant) {
-        self.deadline.get_or_insert(now + RECORDS_TIMEOUT);
+        self.deadline.get_or_insert(now + INITIAL_RECORDS_TIMEOUT);
     }
 
     /// End of the wait, even if records are missing.
@@ -74,16 +74,16 @@ impl InitialSync {
         let Some(expected) = self.expected.as_ref().filter(|_| now < deadline) else {
             return true;
         };
-        let mut missing = ours.digest.differences(&expected.digest);
+        let mut missing = ours.digest.differing_buckets(&expected.digest);
         for record in changed {
             missing.remove(&bucket_of(record));
         }
-        if missing.len() <= expected.tolerated || missing.len() > COMPARED_MAX {
+        if missing.len() <= expected.tolerated || missing.len() > COMPARED_BUCKETS_MAX {
             return missing.len() <= expected.tolerated;
         }
         // Records that have changed since the digest never arrive in their old version.
         let differing = missing.clone();
-        let newer = ours.records_in(&differing);
+        let newer = ours.records_in_buckets(&differing);
         for record in newer.filter(|record| record.updated > expected.taken_at) {
             missing.remove(&bucket_of(record));
         }

@@ -26,9 +26,10 @@ use crate::member_meta::{self, Kind};
 
 /// Minimum delay after a member has joined: joins with a common cause arrive together, and a state
 /// received meanwhile makes an exchange unnecessary.
-const DELAY_MIN: Duration = Duration::from_millis(200);
-/// Maximum random addition to [`DELAY_MIN`], so that not all members contact a new one at once.
-const DELAY_JITTER_MAX: Duration = Duration::from_millis(600);
+const SYNC_DELAY_MIN: Duration = Duration::from_millis(200);
+/// Maximum random addition to [`SYNC_DELAY_MIN`], so that not all members contact a new one at
+/// once.
+const SYNC_DELAY_JITTER_MAX: Duration = Duration::from_millis(600);
 /// Minimum time between exchanges, regardless of the number of joins.
 const SYNC_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Approximate number of members that contact a single new member.
@@ -61,7 +62,7 @@ impl NewMemberSync {
             return;
         }
         if self.new_members.is_empty() {
-            let soon = now + DELAY_MIN + DELAY_JITTER_MAX.mul_f64(rng.random());
+            let soon = now + SYNC_DELAY_MIN + SYNC_DELAY_JITTER_MAX.mul_f64(rng.random());
             let allowed = self.last.map_or(now, |last| last + SYNC_INTERVAL_MIN);
             self.due = Some(soon.max(allowed));
         }
@@ -163,7 +164,7 @@ mod tests {
         fixture.joined(&agent(1));
         assert_eq!(fixture.take(), None, "not at once");
         let (waited, with) = fixture.next().expect("an exchange is due");
-        assert!(waited >= DELAY_MIN && waited < SECOND, "{waited:?}");
+        assert!(waited >= SYNC_DELAY_MIN && waited < SECOND, "{waited:?}");
         assert_eq!(with, Some(address(1)));
         assert_eq!(fixture.next(), None);
     }

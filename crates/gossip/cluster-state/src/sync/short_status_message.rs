@@ -20,10 +20,10 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use catalog::{Service, Status, Timestamp, content_hash};
 
-use super::anti_entropy::MAGIC;
+use super::anti_entropy::MAGIC_BYTE;
 
-const UPDATE: u8 = b'U';
-const FIXED_BYTES: usize = 16;
+const KIND_STATUS_UPDATE: u8 = b'U';
+const FIXED_HEADER_BYTES: usize = 16;
 /// Maximum number of updates buffered until their records arrive. Beyond that, the oldest is
 /// dropped.
 const EARLY_UPDATES_MAX: usize = 64;
@@ -75,7 +75,7 @@ impl EarlyUpdates {
 impl StatusUpdate {
     /// Whether `bytes` begin like a status update.
     pub fn has_prefix(bytes: &[u8]) -> bool {
-        bytes.starts_with(&[MAGIC, UPDATE])
+        bytes.starts_with(&[MAGIC_BYTE, KIND_STATUS_UPDATE])
     }
 
     /// Encodes the status and the timestamp of this record. Returns `None` if the timestamp or the
@@ -83,8 +83,8 @@ impl StatusUpdate {
     pub fn encode(record: &Service) -> Option<Bytes> {
         let updated = i64::try_from(record.updated.as_unix_nanos()).ok()?;
         let host = record.hostname.as_bytes();
-        let mut out = Vec::with_capacity(FIXED_BYTES + host.len() + record.id.len());
-        out.extend([MAGIC, UPDATE]);
+        let mut out = Vec::with_capacity(FIXED_HEADER_BYTES + host.len() + record.id.len());
+        out.extend([MAGIC_BYTE, KIND_STATUS_UPDATE]);
         out.extend(updated.to_le_bytes());
         out.push(record.status.as_wire());
         out.extend(short_content_hash(record).to_le_bytes());
@@ -96,7 +96,7 @@ impl StatusUpdate {
 
     /// Decodes an update. Returns `None` if it is truncated, or if a name is empty or not UTF-8.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let rest = bytes.strip_prefix(&[MAGIC, UPDATE])?;
+        let rest = bytes.strip_prefix(&[MAGIC_BYTE, KIND_STATUS_UPDATE])?;
         let (updated, rest) = rest.split_first_chunk()?;
         let (&status, rest) = rest.split_first()?;
         let (content, rest) = rest.split_first_chunk()?;
@@ -140,7 +140,7 @@ mod tests {
         let stored = service("a", "1", 1, Status::Alive);
         let news = service("a", "1", 2, Status::Unhealthy);
         let bytes = StatusUpdate::encode(&news).expect("stamp in range");
-        assert_eq!(bytes.len(), FIXED_BYTES + 2);
+        assert_eq!(bytes.len(), FIXED_HEADER_BYTES + 2);
         assert!(StatusUpdate::has_prefix(&bytes));
         let update = StatusUpdate::decode(&bytes).expect("valid update");
         assert_eq!(update.applied_to(&stored), Some(news));

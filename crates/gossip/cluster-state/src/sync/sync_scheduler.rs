@@ -20,9 +20,9 @@ const SYNC_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const SAME_MEMBER_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// Maximum number of attempts until a member responds; after that, the periodic exchange takes
 /// over.
-const ATTEMPTS_MAX: u8 = 5;
+const SYNC_ATTEMPTS_MAX: u8 = 5;
 /// Maximum members in the queue.
-const QUEUE_MAX: usize = 64;
+const QUEUED_MEMBERS_MAX: usize = 64;
 
 /// Queue of members for state exchanges.
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ impl SyncScheduler {
     /// Queues the member of this name, which has the missing records. Returns `false` if it is
     /// queued already, or the queue is full.
     pub fn enqueue(&mut self, name: &str, now: Instant) -> bool {
-        if self.queue.contains_key(name) || self.queue.len() >= QUEUE_MAX {
+        if self.queue.contains_key(name) || self.queue.len() >= QUEUED_MEMBERS_MAX {
             return false;
         }
         let recently_asked = self.recently_asked.get(name);
@@ -56,7 +56,7 @@ impl SyncScheduler {
 
     /// Queues a host that has the missing records as soon as it is a member.
     pub fn enqueue_on_join(&mut self, name: &str) {
-        if self.awaiting_join.len() < QUEUE_MAX {
+        if self.awaiting_join.len() < QUEUED_MEMBERS_MAX {
             self.awaiting_join.insert(name.to_owned());
         }
     }
@@ -78,7 +78,7 @@ impl SyncScheduler {
 
     /// Requests exchanges with random members until one responds.
     pub fn request_sync_until_answered(&mut self, now: Instant) {
-        self.attempts_left = ATTEMPTS_MAX;
+        self.attempts_left = SYNC_ATTEMPTS_MAX;
         self.next_attempt.get_or_insert(now);
     }
 

@@ -12,9 +12,9 @@ use tracing::info;
 /// end.
 const LOGGED_PER_WINDOW_MAX: usize = 20;
 /// Length of a window. It starts with the first change after the previous window.
-const WINDOW: Duration = Duration::from_secs(1);
+const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of instances that are remembered as not ready.
-const UNREADY_MAX: usize = 4096;
+const UNREADY_INSTANCES_MAX: usize = 4096;
 
 /// Rate-limits the log lines for catalog changes.
 #[derive(Debug, Default)]
@@ -31,16 +31,16 @@ impl ChangeLog {
     /// Logs these changes, and the count of a window that has ended. Must also be called without
     /// changes.
     pub(crate) fn log_changes(&mut self, changes: &[Change], now: Instant) {
-        for line in self.lines(changes, now) {
+        for line in self.select_log_lines(changes, now) {
             match line {
                 // Most services fail their first checks while starting. Their host warns if that
                 // persists.
-                Line::Change(change)
+                LogLine::Change(change)
                     if change.previous == Status::Unknown
                         && change.service.status == Status::Unhealthy =>
                 {
                     let service = &change.service;
-                    if self.unready.len() == UNREADY_MAX {
+                    if self.unready.len() == UNREADY_INSTANCES_MAX {
                         self.unready.clear();
                     }
                     self.unready.insert(service.id.clone());
@@ -51,7 +51,7 @@ impl ChangeLog {
                         "service is not ready yet"
                     );
                 }
-                Line::Change(change) => {
+                LogLine::Change(change) => {
                     let service = &change.service;
                     let was_unready = self.unready.remove(&service.id);
                     let is_known = !was_unready
@@ -68,7 +68,7 @@ impl ChangeLog {
                         "service changed"
                     );
                 }
-                Line::Suppressed { count, now } => info!(
+                LogLine::Suppressed { count, now } => info!(
                     more = count,
                     now, "more services changed; see /api/v2/changes"
                 ),
@@ -79,17 +79,20 @@ impl ChangeLog {
     /// Time of the next [`ChangeLog::log_changes`] without further changes.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let began = self.began.filter(|_| !self.suppressed.is_empty())?;
-        Some(began + WINDOW)
+        Some(began + RATE_LIMIT_WINDOW)
     }
 
-    fn lines<'a>(&mut self, changes: &'a [Change], now: Instant) -> Vec<Line<'a>> {
+    fn select_log_lines<'a>(&mut self, changes: &'a [Change], now: Instant) -> Vec<LogLine<'a>> {
         let mut lines = Vec::new();
-        if self.began.is_some_and(|began| now - began >= WINDOW) {
+        if self
+            .began
+            .is_some_and(|began| now - began >= RATE_LIMIT_WINDOW)
+        {
             self.began = None;
             self.logged = 0;
             let suppressed = std::mem::take(&mut self.suppressed);
             if !suppressed.is_empty() {
-                lines.push(Line::Suppressed {
+                lines.push(LogLine::Suppressed {
                     count: suppressed.values().sum(),
                     now: suppressed
                         .iter()
@@ -107,7 +110,7 @@ impl ChangeLog {
             self.began.get_or_insert(now);
             if self.logged < LOGGED_PER_WINDOW_MAX {
                 self.logged += 1;
-                lines.push(Line::Change(change));
+                lines.push(LogLine::Change(change));
             } else {
                 *self.suppressed.entry(change.service.status).or_default() += 1;
             }
@@ -117,7 +120,7 @@ impl ChangeLog {
 }
 
 #[derive(Debug, PartialEq)]
-enum Line<'a> {
+enum LogLine<'a> {
     Change(&'a Change),
     Suppressed { count: usize, now: String },
 }
@@ -144,17 +147,31 @@ mod tests {
         let start = Instant::now();
         let mut log = ChangeLog::default();
         let (alive, gone) = (changes(15, Status::Alive), changes(500, Status::Tombstone));
-        assert_eq!(log.lines(&changes(1, Status::Unknown), start), []);
-        assert_eq!(log.lines(&alive, start).len(), 15);
+        assert_eq!(
+            log.select_log_lines(&changes(1, Status::Unknown), start),
+            []
+        );
+        assert_eq!(log.select_log_lines(&alive, start).len(), 15);
         assert_eq!(log.deadline(), None);
-        assert_eq!(log.lines(&gone, start + WINDOW / 2).len(), 5);
-        assert_eq!(log.lines(&alive, start + WINDOW / 2), []);
-        assert_eq!(log.deadline(), Some(start + WINDOW));
-        let rest = log.lines(&[], start + WINDOW);
+        assert_eq!(
+            log.select_log_lines(&gone, start + RATE_LIMIT_WINDOW / 2)
+                .len(),
+            5
+        );
+        assert_eq!(
+            log.select_log_lines(&alive, start + RATE_LIMIT_WINDOW / 2),
+            []
+        );
+        assert_eq!(log.deadline(), Some(start + RATE_LIMIT_WINDOW));
+        let rest = log.select_log_lines(&[], start + RATE_LIMIT_WINDOW);
         let now = "15 Alive, 495 Tombstone".to_owned();
-        assert_eq!(rest, [Line::Suppressed { count: 510, now }]);
+        assert_eq!(rest, [LogLine::Suppressed { count: 510, now }]);
         assert_eq!(log.deadline(), None);
-        assert_eq!(log.lines(&alive, start + WINDOW).len(), 15);
-        assert_eq!(log.lines(&[], start + 3 * WINDOW), []);
+        assert_eq!(
+            log.select_log_lines(&alive, start + RATE_LIMIT_WINDOW)
+                .len(),
+            15
+        );
+        assert_eq!(log.select_log_lines(&[], start + 3 * RATE_LIMIT_WINDOW), []);
     }
 }

@@ -15,7 +15,7 @@ use sys::{
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-const FILE: StateFile = StateFile {
+const CLAIMS_FILE: StateFile = StateFile {
     name: "claims.json",
     version: 1,
     // About a hundred bytes for each claim.
@@ -48,7 +48,7 @@ struct Entry {
 /// Loads the claim states that the previous agent stored; none if there is no readable file.
 /// Blocks.
 pub fn load(directory: &StateDirectory) -> StoredClaims {
-    let document = directory.load_json::<ClaimsFile>(FILE);
+    let document = directory.load_json::<ClaimsFile>(CLAIMS_FILE);
     let entries = document.into_iter().flat_map(|document| document.claims);
     entries
         .map(|entry| (entry.claim, entry.local_state))
@@ -65,7 +65,7 @@ pub async fn persist_changes(
         let local_claims = claims_rx.borrow_and_update().clone();
         let pause = WRITE_DELAY_PER_CLAIM.mul_f64(local_claims.len() as f64);
         directory
-            .save_json(FILE, &to_file_format(local_claims))
+            .save_json(CLAIMS_FILE, &to_file_format(local_claims))
             .await;
         shutdown.run_until_cancelled(sleep(pause)).await;
     }
@@ -94,7 +94,7 @@ mod tests {
             r#"{"claims":[{"protocol":"tcp","port":5432,"service":"db","mode":"tcp","tenure":"holding"},"#,
             r#"{"protocol":"udp","port":53,"service":"dns","mode":null,"tenure":"waiting"}]}"#
         );
-        fs::write(path.path().join(FILE.name), content).unwrap();
+        fs::write(path.path().join(CLAIMS_FILE.name), content).unwrap();
         let loaded = to_file_format(load(&directory));
         assert_eq!(serde_json::to_string(&loaded).unwrap(), content);
     }
@@ -134,8 +134,8 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(FILE, |directory| {
-            FILE.encode(&to_file_format(load(directory)))
+        sys::release_fixtures::assert_state_survives(CLAIMS_FILE, |directory| {
+            CLAIMS_FILE.encode(&to_file_format(load(directory)))
         });
     }
 }

@@ -33,7 +33,7 @@ use crate::{
 use health::LocalUpdate;
 
 /// Maximum inputs applied before one snapshot is published for all of them.
-const BATCH_MAX: usize = 1024;
+const BATCH_INPUTS_MAX: usize = 1024;
 /// Maximum duration of a batch, so that one host's large records do not delay everyone's routes.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(250);
 
@@ -220,11 +220,11 @@ impl CatalogWriter {
 
     /// Applies inputs until every sender of commands is closed.
     pub async fn run(mut self, mut inputs: Inputs) {
-        self.publish(&inputs);
+        self.publish_view(&inputs);
         while let Some(input) = inputs.next(self.next_deadline()).await {
             let until = Instant::now() + BATCH_TIME_MAX;
             self.process_input(input, &mut inputs);
-            for _ in 1..BATCH_MAX {
+            for _ in 1..BATCH_INPUTS_MAX {
                 if Instant::now() >= until {
                     break;
                 }
@@ -233,7 +233,7 @@ impl CatalogWriter {
                 };
                 self.process_input(input, &mut inputs);
             }
-            self.publish(&inputs);
+            self.publish_view(&inputs);
         }
     }
 
@@ -267,16 +267,16 @@ impl CatalogWriter {
         let now = now();
         let suspension = self.awake.record_activity(now.monotonic);
         self.core.set_suspended_total(suspension);
-        let timing = timing(&input);
+        let timing = timing_counter_for(&input);
         match input {
             Input::Local(update) => self.core.handle_local_update(update, now),
             Input::Gossip(event) => self.core.handle_gossip_event(event, now),
-            Input::Drain(request) => self.drain(request, now),
+            Input::Drain(request) => self.handle_drain_request(request, now),
             Input::HostDrain(request) => {
                 self.core.apply_host_drain_command(request.order, now);
                 self.host_drain_txs.push(request.reply_tx);
             }
-            Input::Hold(request) => self.hold(request, now),
+            Input::Hold(request) => self.handle_hold_request(request, now),
             Input::Routing(request) => {
                 let records = request.instances.iter();
                 let replica = self.core.replica();
@@ -303,7 +303,9 @@ impl CatalogWriter {
             Input::WriterCommand(WriterCommand::MergeDeparted(hosts)) => {
                 self.core.merge_departed(hosts, now);
             }
-            Input::WriterCommand(WriterCommand::EndSilence(name)) => self.core.end_silence(&name),
+            Input::WriterCommand(WriterCommand::EndSilence(name)) => {
+                self.core.end_grace_period(&name)
+            }
             Input::WriterCommand(WriterCommand::ClusterChanged) => self.core.cluster_changed(),
             Input::WriterCommand(WriterCommand::Fetched(state, attachment, is_same_tx)) => {
                 // The follower may be gone if the host has rejoined gossip meanwhile.
@@ -334,7 +336,7 @@ impl CatalogWriter {
         self.applied_txs.insert(number, applied_tx);
     }
 
-    fn drain(&mut self, request: DrainRequest, now: Now) {
+    fn handle_drain_request(&mut self, request: DrainRequest, now: Now) {
         let DrainRequest {
             id,
             order,
@@ -366,7 +368,7 @@ impl CatalogWriter {
         let _ = reply_tx.send(outcome);
     }
 
-    fn hold(&mut self, request: HoldRequest, now: Now) {
+    fn handle_hold_request(&mut self, request: HoldRequest, now: Now) {
         let outcome = self
             .core
             .apply_hold_command(&request.service, request.order, now);
@@ -394,13 +396,13 @@ impl CatalogWriter {
                         self.gossip.send(member.addr, messages);
                     }
                 }
-                Action::Exchange(with) => self.gossip.exchange(with),
+                Action::Exchange(with) => self.gossip.start_state_exchange(with),
                 Action::CatchUp(Some(with)) => {
                     if let Some(member) = self.gossip.member(&with) {
-                        self.gossip.exchange(member.addr);
+                        self.gossip.start_state_exchange(member.addr);
                     }
                 }
-                Action::CatchUp(None) => self.gossip.exchange_with_any(),
+                Action::CatchUp(None) => self.gossip.exchange_with_random_member(),
                 Action::ExchangeTables { with } => {
                     if let Some(member) = self.gossip.member(&with) {
                         self.gossip.exchange_tables(member.addr);
@@ -444,7 +446,7 @@ impl CatalogWriter {
     }
 
     /// Derives the routes, and publishes them with the catalog if readers would see a difference.
-    fn publish(&mut self, inputs: &Inputs) {
+    fn publish_view(&mut self, inputs: &Inputs) {
         self.store_claims();
         let host = inputs.host_rx.borrow().clone();
         self.core.set_host(&host);
@@ -452,11 +454,11 @@ impl CatalogWriter {
         let replica = self.core.replica();
         let mut awaited = replica.pending_steps();
         if replica.has_joined() && !self.gate.is_open {
-            awaited.extend(readiness::pending_homes(&host, catalog));
+            awaited.extend(readiness::pending_homes_condition(&host, catalog));
             // Report the wait for published ports only if no discovery source is pending: the
             // source's name is more informative.
             if host.awaits_published && awaited.is_empty() {
-                awaited.push(readiness::PUBLISHED);
+                awaited.push(readiness::PUBLISHED_PORTS_CONDITION);
             }
         }
         let progress = StartupProgress {
@@ -552,7 +554,7 @@ impl Inputs {
 }
 
 /// Returns the timing counter for this input.
-fn timing(input: &Input) -> Option<fn(&Timings) -> &Timing> {
+fn timing_counter_for(input: &Input) -> Option<fn(&Timings) -> &Timing> {
     match input {
         Input::Gossip(memberlist::Event::Message(_)) => Some(|timings| &timings.message),
         Input::Gossip(memberlist::Event::RemoteState { .. }) => Some(|timings| &timings.merge),

@@ -14,7 +14,7 @@ use std::{
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::state_machine::SUSPEND_MAX;
+use crate::state_machine::SUSPEND_BEFORE_RESYNC;
 
 /// The clock that includes time spent suspended.
 #[cfg(target_os = "linux")]
@@ -56,7 +56,7 @@ impl SuspendDetector {
     /// catalog must not be sent to peers. The writer notices with its next input.
     pub fn was_suspended_too_long(&self) -> bool {
         let seen = Duration::from_secs(self.seen.load(Ordering::Relaxed));
-        overslept(seen, boot_time())
+        exceeds_suspend_limit(seen, boot_time())
     }
 }
 
@@ -66,8 +66,8 @@ impl Default for SuspendDetector {
     }
 }
 
-fn overslept(seen: Duration, now: Duration) -> bool {
-    now.saturating_sub(seen) >= SUSPEND_MAX
+fn exceeds_suspend_limit(seen: Duration, now: Duration) -> bool {
+    now.saturating_sub(seen) >= SUSPEND_BEFORE_RESYNC
 }
 
 /// Time since the boot of this host.
@@ -106,7 +106,10 @@ mod tests {
     fn hour_without_input_counts_as_suspended() {
         let seen = Duration::from_secs(500);
         let second = Duration::from_secs(1);
-        assert!(!overslept(seen, seen + SUSPEND_MAX - second));
-        assert!(overslept(seen, seen + SUSPEND_MAX));
+        assert!(!exceeds_suspend_limit(
+            seen,
+            seen + SUSPEND_BEFORE_RESYNC - second
+        ));
+        assert!(exceeds_suspend_limit(seen, seen + SUSPEND_BEFORE_RESYNC));
     }
 }

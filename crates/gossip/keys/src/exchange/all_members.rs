@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Maximum number of members that are contacted at a time.
-const CONCURRENT_MAX: usize = 32;
+const CONCURRENT_EXCHANGES_MAX: usize = 32;
 
 impl KeyStore {
     /// Exchanges keys and rosters with `members`. Failed exchanges are retried later.
@@ -36,6 +36,9 @@ impl KeyStore {
             self.record_exchange(&member.name, outcome.is_ok());
             (member, outcome)
         });
-        exchanges.buffer_unordered(CONCURRENT_MAX).collect().await
+        exchanges
+            .buffer_unordered(CONCURRENT_EXCHANGES_MAX)
+            .collect()
+            .await
     }
 }

@@ -15,7 +15,7 @@ use memberlist::{Handle, KeysInUse, Member};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    exchange::{EXCHANGE_TIMEOUT, ExchangeError, ExchangeOutcome, HolderStatus, ManualKeyStatus},
+    exchange::{EXCHANGE_TIMEOUT, ExchangeError, ExchangeOutcome, ManualKeyStatus, PeerKeyStatus},
     key_document::KeyDocument,
     peer_connection::EncryptionFlags,
     store::KeyStore,
@@ -63,7 +63,7 @@ fn shareable_document(trust: &Trust) -> Option<String> {
     (!trust.has_compromised_key()).then(|| trust.document.encode().to_string())
 }
 
-fn adopt(trust: &mut Trust, theirs: KeyDocument) {
+fn adopt_newer_keys(trust: &mut Trust, theirs: KeyDocument) {
     if !trust.has_compromised_key() && theirs.supersedes(&trust.document) {
         trust.document = theirs;
     }
@@ -96,17 +96,19 @@ pub(crate) async fn exchange_at(
         return Ok(ExchangeOutcome::OwnKeys(own_keys));
     }
     if let Some(theirs) = answer.gossip_keys.as_deref().and_then(KeyDocument::decode) {
-        store.update_async(move |trust| adopt(trust, theirs)).await;
+        store
+            .update_async(move |trust| adopt_newer_keys(trust, theirs))
+            .await;
     }
-    Ok(ExchangeOutcome::Shared(HolderStatus {
+    Ok(ExchangeOutcome::Shared(PeerKeyStatus {
         survives_restart: answer.survives_restart,
         absent: answer.absent,
-        ..HolderStatus::default()
+        ..PeerKeyStatus::default()
     }))
 }
 
 fn unsupported_error() -> ExchangeError {
-    ExchangeError::Compat(peer_query::unsupported())
+    ExchangeError::Compat(peer_query::unsupported_query_error())
 }
 
 /// Starts responding to the key queries of other agents.
@@ -127,7 +129,7 @@ fn respond(store: &KeyStore, question: &KeyQuery) -> Option<KeyResponse> {
     }
     // Adopt the sender's keys before responding: the agent that coordinates a key change takes the
     // response as confirmation that this host has them.
-    store.update(|trust| adopt(trust, theirs));
+    store.update(|trust| adopt_newer_keys(trust, theirs));
     Some(KeyResponse {
         survives_restart: store.survives_restart(),
         absent: tokio::runtime::Handle::current().block_on(store.absent_members()),

@@ -26,7 +26,7 @@ use std::{
 use catalog::Fingerprint;
 use memberlist::{AppConnection, Handle, JoinError, Key};
 use serde::{Deserialize, Serialize};
-use sys::task::blocking;
+use sys::task::run_blocking_work;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tracing::{debug, info};
 
@@ -38,7 +38,7 @@ use crate::{
     roster::{Id, Roster},
     store::KeyStore,
     token::{InvitationCredentials, Secret},
-    trust::{Peer, Rejection, Trust, passes},
+    trust::{Peer, Rejection, Trust, key_proofs},
 };
 
 /// Timeout for connecting, including the TLS handshake. Linux retransmits a lost SYN after 1 s and
@@ -53,7 +53,7 @@ const CONNECT_BACK_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Wire form of the key document and the roster.
 #[derive(Serialize, Deserialize)]
-struct TrustMessage {
+struct KeysAndRosterMessage {
     document: String,
     roster: Roster,
 }
@@ -61,13 +61,13 @@ struct TrustMessage {
 /// The server's final message in an exchange.
 #[derive(Serialize, Deserialize)]
 struct ExchangeResponse {
-    share: TrustMessage,
-    holding: HolderStatus,
+    share: KeysAndRosterMessage,
+    holding: PeerKeyStatus,
 }
 
 /// Status that an agent reports along with its keys.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct HolderStatus {
+pub(crate) struct PeerKeyStatus {
     /// Whether the agent would still have the keys after a restart.
     pub(crate) survives_restart: bool,
     /// Names of the members that the agent considers offline; see [`KeyStore::absent_members`].
@@ -104,7 +104,7 @@ impl ManualKeyStatus {
         switches: EncryptionFlags,
     ) -> Self {
         Self {
-            has_next: document.next().is_none_or(has_key),
+            has_next: document.next_key().is_none_or(has_key),
             encrypts_with_key,
             verify_incoming: switches.incoming,
             verify_outgoing: switches.outgoing,
@@ -116,7 +116,7 @@ impl ManualKeyStatus {
 #[derive(Debug)]
 pub(crate) enum ExchangeOutcome {
     /// The peer has this agent's keys, or had newer ones, which this agent has adopted.
-    Shared(HolderStatus),
+    Shared(PeerKeyStatus),
     /// The peer's keys are operator-managed.
     OwnKeys(ManualKeyStatus),
 }
@@ -158,7 +158,7 @@ pub(crate) enum SyncScope {
     Census,
 }
 
-impl TrustMessage {
+impl KeysAndRosterMessage {
     /// Builds the message for a peer, if the peer is trusted. `expulsions` is the digest from the
     /// peer's hello message; if it matches ours, the host list is omitted.
     fn for_peer(trust: &Trust, peer: &Peer, expulsions: Option<Id>) -> Result<Self, Rejection> {
@@ -188,10 +188,10 @@ async fn with_timeout<T, E: From<io::Error>>(
 }
 
 /// The client's last step: sends its keys and roster, if any, and returns the server's.
-async fn swap_trust(
+async fn exchange_keys_and_roster(
     connection: &mut PeerConnection,
-    share: Option<TrustMessage>,
-) -> Result<(Trust, HolderStatus), ExchangeError> {
+    share: Option<KeysAndRosterMessage>,
+) -> Result<(Trust, PeerKeyStatus), ExchangeError> {
     connection.send(&share).await?;
     let answer: Result<ExchangeResponse, Rejection> = connection.receive().await?;
     let answer = answer.map_err(ExchangeError::Refused)?;
@@ -247,25 +247,25 @@ impl KeyStore {
         self.update_async(greet).await.map_err(untrusted)?;
         if let Some(switches) = theirs.own_keys {
             return Ok(ExchangeOutcome::OwnKeys(compare_manual_keys(
-                &self.document(),
+                &self.key_document(),
                 peer,
                 switches,
             )));
         }
-        let share =
-            TrustMessage::for_peer(&self.trust(), &peer, theirs.expulsions).map_err(untrusted)?;
-        let (news, holding) = swap_trust(&mut connection, Some(share)).await?;
+        let share = KeysAndRosterMessage::for_peer(&self.trust(), &peer, theirs.expulsions)
+            .map_err(untrusted)?;
+        let (news, holding) = exchange_keys_and_roster(&mut connection, Some(share)).await?;
         let learn = move |trust: &mut Trust| trust.merge_from_peer(&peer, news, now());
         self.update_async(learn).await.map_err(untrusted)?;
         Ok(ExchangeOutcome::Shared(holding))
     }
 
     /// Fetches the keys with this host's invitation, if its inviter is at this address.
-    pub(crate) async fn redeem(
+    pub(crate) async fn redeem_invitation(
         self: &Arc<Self>,
         address: SocketAddr,
         invited: &InvitationCredentials,
-    ) -> Result<HolderStatus, ExchangeError> {
+    ) -> Result<PeerKeyStatus, ExchangeError> {
         with_timeout(EXCHANGE_TIMEOUT, async {
             let mut connection = self.dial(address).await?;
             if connection.peer != invited.inviter {
@@ -282,9 +282,9 @@ impl KeyStore {
             if let Some(refusal) = theirs.refusal {
                 return Err(ExchangeError::Refused(refusal));
             }
-            let (granted, holding) = swap_trust(&mut connection, None).await?;
+            let (granted, holding) = exchange_keys_and_roster(&mut connection, None).await?;
             let is_new = self
-                .update_async(move |trust| trust.adopt_granted(granted))
+                .update_async(move |trust| trust.adopt_from_inviter(granted))
                 .await;
             if is_new && self.candidacy.is_none() {
                 info!(inviter = peer.name, "the invitation has admitted this host");
@@ -295,7 +295,7 @@ impl KeyStore {
     }
 
     async fn dial(&self, address: SocketAddr) -> Result<PeerConnection, ExchangeError> {
-        if let Some(command) = self.expulsion() {
+        if let Some(command) = self.own_expulsion() {
             return Err(ExchangeError::Refused(Rejection::Expelled(command)));
         }
         let of_agent = self.candidacy.as_ref().map(|candidacy| &candidacy.gossip);
@@ -315,12 +315,12 @@ impl KeyStore {
             expulsions: Some(trust.roster.expulsions_digest()),
             is_detached: self.is_follower(),
             candidate: self.candidacy.as_ref().map(|candidacy| candidacy.address),
-            ..own.hello(trust.passes(own.fingerprint))
+            ..own.hello(trust.key_proofs(own.fingerprint))
         }
     }
 
     /// Runs the server side of a key exchange, after the client's hello message.
-    async fn answer(
+    async fn serve_exchange(
         self: &Arc<Self>,
         mut connection: PeerConnection,
         theirs: Hello,
@@ -331,7 +331,7 @@ impl KeyStore {
         greeting.refusal = received.clone().err();
         connection.send(&greeting).await?;
         let peer = received.map_err(io::Error::other)?;
-        if let Some(share) = connection.receive::<Option<TrustMessage>>().await? {
+        if let Some(share) = connection.receive::<Option<KeysAndRosterMessage>>().await? {
             let (news, peer) = (share.decode()?, peer.clone());
             // Ignore a rejection here: the check is repeated below, and its result is sent to the
             // client.
@@ -342,8 +342,8 @@ impl KeyStore {
         // Respond only after the merge: the agent that coordinates a change takes the response as
         // confirmation that this host has its keys.
         let store = self.clone();
-        let holding = HolderStatus {
-            survives_restart: blocking(move || store.survives_restart()).await,
+        let holding = PeerKeyStatus {
+            survives_restart: run_blocking_work(move || store.survives_restart()).await,
             absent: self.absent_members().await,
             supplied: self.synced_followers(),
             cannot_connect: self
@@ -353,7 +353,7 @@ impl KeyStore {
                 .map(|error| error.to_string()),
         };
         let trust = self.trust();
-        let share = TrustMessage::for_peer(&trust, &peer, theirs.expulsions);
+        let share = KeysAndRosterMessage::for_peer(&trust, &peer, theirs.expulsions);
         let is_supplied = theirs.is_detached && share.is_ok();
         connection
             .send(&share.map(|share| ExchangeResponse { share, holding }))
@@ -380,7 +380,7 @@ impl KeyStore {
         greeting: &Hello,
         mut peer: Peer,
     ) -> Result<Peer, Rejection> {
-        if self.expulsion().is_some() {
+        if self.own_expulsion().is_some() {
             return Err(Rejection::NotServing);
         }
         if greeting.cluster != self.identity().cluster {
@@ -397,10 +397,10 @@ impl KeyStore {
             if let Some(twin) = twin {
                 // Authorise on a copy of the state first, so that an untrusted host learns no
                 // member's address, and a trial join does not use up its invitation.
-                enrol(&mut trust.clone(), own, invitation.as_ref(), &mut peer)?;
+                enrol_peer(&mut trust.clone(), own, invitation.as_ref(), &mut peer)?;
                 return Err(Rejection::NameTaken(twin.addr));
             }
-            let enrolled = enrol(trust, own, invitation.as_ref(), &mut peer);
+            let enrolled = enrol_peer(trust, own, invitation.as_ref(), &mut peer);
             let (host, fingerprint) = (&peer.name, peer.fingerprint.short());
             match (&invitation, &enrolled) {
                 (None, _) => {}
@@ -415,14 +415,14 @@ impl KeyStore {
     }
 }
 
-fn enrol(
+fn enrol_peer(
     trust: &mut Trust,
     own: Fingerprint,
     invitation: Option<&Secret>,
     peer: &mut Peer,
 ) -> Result<(), Rejection> {
     match invitation {
-        Some(secret) => trust.admit(own, &secret.0, peer, now()),
+        Some(secret) => trust.redeem_invitation(own, &secret.0, peer, now()),
         None => trust.enrol_if_trusted(peer, now()),
     }
 }
@@ -485,7 +485,7 @@ impl KeyServer {
         let mut connection = own.accept(stream).await?;
         let (theirs, peer) = connection.receive_hello().await?;
         match (self, theirs.guest) {
-            (Self::Store(store, _), None) => store.answer(connection, theirs, peer).await,
+            (Self::Store(store, _), None) => store.serve_exchange(connection, theirs, peer).await,
             (Self::Store(_, guests_tx), Some(purpose)) => {
                 let incoming = IncomingGuest {
                     connection,
@@ -497,7 +497,7 @@ impl KeyServer {
             }
             (Self::OwnKeys(_, gossip), _) => {
                 let keys = gossip.keys();
-                let mut greeting = own.hello(passes(own.fingerprint, keys.iter()));
+                let mut greeting = own.hello(key_proofs(own.fingerprint, keys.iter()));
                 greeting.own_keys = Some(EncryptionFlags::from_keys(&keys));
                 connection.send(&greeting).await
             }

@@ -36,7 +36,7 @@ pub struct ProbeTarget<'a> {
 
 /// Returns whether a member accepts gossip encrypted with `key`, or plain text if `key` is `None`.
 /// Returns `None` if the member does not respond.
-pub async fn is_accepted(key: Option<&Key>, receiver: ProbeTarget<'_>) -> Option<bool> {
+pub async fn member_accepts_key(key: Option<&Key>, receiver: ProbeTarget<'_>) -> Option<bool> {
     let mut envelope = match key {
         Some(key) => Envelope::default().with_only_key(key.clone()),
         None => Envelope::default(),
@@ -66,7 +66,8 @@ pub async fn is_accepted(key: Option<&Key>, receiver: ProbeTarget<'_>) -> Option
         name: receiver.cluster.to_owned(),
         accept_missing: true,
     };
-    let reply = StreamDecoder::enveloped(filter, envelope, StreamSide::Accepting).feed(&response);
+    let reply =
+        StreamDecoder::with_envelope(filter, envelope, StreamSide::Accepting).feed(&response);
     match reply {
         Ok(StreamProgress::Complete(StreamMessage::Ack(ack))) => Some(ack.seq_no == seq_no),
         _ => (!response.is_empty()).then_some(false),

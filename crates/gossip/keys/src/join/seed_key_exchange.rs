@@ -12,10 +12,10 @@ use futures_util::{
     future::{BoxFuture, join_all},
     stream::FuturesUnordered,
 };
-use sys::task::blocking;
+use sys::task::run_blocking_work;
 
 use crate::{
-    exchange::{ExchangeError, ExpectedHost, HolderStatus, SyncScope, compat},
+    exchange::{ExchangeError, ExpectedHost, PeerKeyStatus, SyncScope, compat},
     store::KeyStore,
     token::InvitationCredentials,
     trust::Rejection,
@@ -23,22 +23,22 @@ use crate::{
 
 /// Adapter through which [`cluster_state::join::Joiner`] fetches gossip keys from the seeds.
 #[derive(Debug)]
-pub struct SeedKeys(pub Arc<KeyStore>);
+pub struct SeedKeyFetcher(pub Arc<KeyStore>);
 
-impl KeyRenewal for SeedKeys {
-    fn is_due(&self) -> bool {
+impl KeyRenewal for SeedKeyFetcher {
+    fn is_renewal_needed(&self) -> bool {
         self.0.require_membership().is_err()
     }
 
     fn is_expelled(&self) -> bool {
-        self.0.expulsion().is_some()
+        self.0.own_expulsion().is_some()
     }
 
     fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, RenewalOutcome> {
         Box::pin(async move {
             let mut reasons = BTreeMap::new();
             if !self.0.lacks_keys() {
-                match self.catch_up(&seeds).await {
+                match self.fetch_current_keys(&seeds).await {
                     RenewalOutcome::Unchanged(found) if !self.is_expelled() => reasons = found,
                     renewal => return renewal,
                 }
@@ -46,10 +46,10 @@ impl KeyRenewal for SeedKeys {
             let Some(invited) = self.0.invitation() else {
                 return RenewalOutcome::Unchanged(reasons);
             };
-            match self.redeem(invited, &seeds).await {
+            match self.redeem_invitation(invited, &seeds).await {
                 Ok(()) => RenewalOutcome::Renewed,
                 // If the host already has keys, an unreachable inviter is not why it cannot join.
-                Err(RedeemError::Unanswered(_)) if !self.is_due() => {
+                Err(RedeemError::Unanswered(_)) if !self.is_renewal_needed() => {
                     RenewalOutcome::Unchanged(reasons)
                 }
                 Err(RedeemError::Refused(error) | RedeemError::Unanswered(error)) => {
@@ -75,24 +75,24 @@ pub(crate) fn seed_error(kind: SeedErrorKind, reason: impl ToString) -> SeedErro
     SeedError { kind, reason }
 }
 
-impl SeedKeys {
-    async fn redeem(
+impl SeedKeyFetcher {
+    async fn redeem_invitation(
         &self,
         invited: InvitationCredentials,
         seeds: &[SocketAddr],
     ) -> Result<(), RedeemError> {
         let store = self.0.clone();
-        if !blocking(move || store.can_save()).await {
+        if !run_blocking_work(move || store.can_save()).await {
             let reason = "an invitation works only once, and this host cannot store the key in SIDECAR_STATE_DIR";
             return Err(RedeemError::Unanswered(seed_error(
                 SeedErrorKind::NotStored,
                 reason,
             )));
         }
-        redeem_at_any(&self.0, &invited, seeds).await.map(drop)
+        redeem_at_any_seed(&self.0, &invited, seeds).await.map(drop)
     }
 
-    async fn catch_up(&self, seeds: &[SocketAddr]) -> RenewalOutcome {
+    async fn fetch_current_keys(&self, seeds: &[SocketAddr]) -> RenewalOutcome {
         let attempts = seeds.iter().map(async |seed| {
             match self
                 .0
@@ -133,12 +133,12 @@ impl SeedKeys {
 }
 
 /// Presents an invitation to its inviter, which may be at any of the `seeds`.
-pub(crate) async fn redeem_at_any(
+pub(crate) async fn redeem_at_any_seed(
     store: &Arc<KeyStore>,
     invited: &InvitationCredentials,
     seeds: &[SocketAddr],
-) -> Result<HolderStatus, RedeemError> {
-    let attempt = async |seed| (seed, store.redeem(seed, invited).await);
+) -> Result<PeerKeyStatus, RedeemError> {
+    let attempt = async |seed| (seed, store.redeem_invitation(seed, invited).await);
     // Only the inviter's response matters, so do not wait for unresponsive seeds.
     let mut attempts = FuturesUnordered::from_iter(seeds.iter().copied().map(attempt));
     let mut unanswered = None;

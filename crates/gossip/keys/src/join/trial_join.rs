@@ -16,11 +16,11 @@ use crate::{
     exchange::{ExchangeError, ExchangeOutcome, ExpectedHost, SyncScope},
     join::{
         key_probe::{self, ProbeTarget},
-        seed_key_exchange::{RedeemError, redeem_at_any, rejection_error, seed_error},
+        seed_key_exchange::{RedeemError, redeem_at_any_seed, rejection_error, seed_error},
     },
     store::{
-        Candidacy, KeyStore,
-        startup::{HostSettings, StartupState, StoredCluster},
+        KeyStore, TrialJoinContext,
+        startup::{HostSettings, StartupState, StoredKeysMatch},
     },
     token::JoinToken,
     trust::Rejection,
@@ -28,10 +28,10 @@ use crate::{
 
 /// A host that tests a join line.
 #[derive(Debug)]
-pub struct Candidate {
+pub struct JoinCandidate {
     store: Arc<KeyStore>,
     /// Whether the keys on disk belong to the join line's cluster.
-    pub cluster: StoredCluster,
+    pub cluster: StoredKeysMatch,
 }
 
 /// A cluster's acceptance of a candidate.
@@ -41,7 +41,7 @@ pub struct Admission {
     pub cannot_connect: Option<String>,
 }
 
-impl Candidate {
+impl JoinCandidate {
     /// Prepares the test. The running `gossip` is only used to open connections. Blocks.
     ///
     /// # Errors
@@ -56,7 +56,7 @@ impl Candidate {
         let cluster = start.cluster;
         let mut store = KeyStore::new(StateDirectory::default(), token, start)?;
         let address = SocketAddr::new(host.ip, gossip.local_addr().port());
-        store.candidacy = Some(Candidacy { gossip, address });
+        store.candidacy = Some(TrialJoinContext { gossip, address });
         let store = Arc::new(store);
         Ok(Self { store, cluster })
     }
@@ -64,7 +64,7 @@ impl Candidate {
     /// Whether the join line belongs to a cluster that has expelled this host, and predates the
     /// expulsion.
     pub fn is_expelled(&self) -> bool {
-        self.store.expulsion().is_some()
+        self.store.own_expulsion().is_some()
     }
 
     /// Asks the `seeds` for admission. Succeeds as soon as one of them accepts.
@@ -85,7 +85,7 @@ impl Candidate {
         let Some(invited) = self.store.invitation() else {
             return Err(error);
         };
-        match redeem_at_any(&self.store, &invited, seeds).await {
+        match redeem_at_any_seed(&self.store, &invited, seeds).await {
             Ok(holding) => Ok(Admission {
                 cannot_connect: holding.cannot_connect,
             }),
@@ -142,7 +142,7 @@ impl Candidate {
     }
 
     async fn ping(&self, address: SocketAddr) -> Result<Admission, SeedError> {
-        let document = self.store.document();
+        let document = self.store.key_document();
         let key = document.verifies_outgoing().then(|| document.primary());
         let (cluster, label) = &self.store.identity().cluster;
         let receiver = ProbeTarget {
@@ -151,7 +151,7 @@ impl Candidate {
             cluster,
             label,
         };
-        if key_probe::is_accepted(key, receiver).await == Some(true) {
+        if key_probe::member_accepts_key(key, receiver).await == Some(true) {
             return Ok(Admission::default());
         }
         let reason = format!(

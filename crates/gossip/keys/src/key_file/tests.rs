@@ -80,7 +80,7 @@ impl memberlist::Delegate for NoState {
 async fn member(keys: &GossipKeys) -> Handle {
     let config = memberlist::Config {
         bind: (Ipv4Addr::LOCALHOST, 0).into(),
-        keyring: load(keys).await.unwrap(),
+        keyring: load_keyring(keys).await.unwrap(),
         ..memberlist::Config::lan("a", Ipv4Addr::LOCALHOST.into())
     };
     // Events are dropped without a receiver.
@@ -108,7 +108,11 @@ async fn key_file_changes_are_applied_to_a_running_member() {
     let gossip = member(&GossipKeys::File(path.clone())).await;
     assert_eq!(*gossip.keys(), [key(KEY_1)]);
     let shutdown = CancellationToken::new();
-    let following = tokio::spawn(follow(path.clone(), gossip.clone(), shutdown.clone()));
+    let following = tokio::spawn(watch_key_file(
+        path.clone(),
+        gossip.clone(),
+        shutdown.clone(),
+    ));
 
     for keys in [&[KEY_1, KEY_2][..], &[KEY_2, KEY_1], &[KEY_2]] {
         write(keys);
@@ -132,25 +136,28 @@ async fn missing_or_invalid_file_leaves_the_keys_unchanged() {
     let gossip = member(&GossipKeys::File(path.clone())).await;
     for wrong in ["", "# empty", "rubbish!", "AQEB"] {
         std::fs::write(&path, wrong).unwrap();
-        let error = apply_file(&path, &gossip, secret_file::read(&path).await).unwrap_err();
+        let error =
+            install_keys_from_file(&path, &gossip, secret_file::read(&path).await).unwrap_err();
         assert!(error.cause.contains("the previous gossip keys stay in use"));
         assert_eq!(*gossip.keys(), [key(KEY_1)]);
     }
     std::fs::remove_file(&path).unwrap();
     let missing = secret_file::read(&path).await;
-    assert!(apply_file(&path, &gossip, missing).is_err());
+    assert!(install_keys_from_file(&path, &gossip, missing).is_err());
     assert_eq!(*gossip.keys(), [key(KEY_1)]);
     std::fs::write(&path, KEY_2).unwrap();
-    apply_file(&path, &gossip, secret_file::read(&path).await).unwrap();
+    install_keys_from_file(&path, &gossip, secret_file::read(&path).await).unwrap();
     assert_eq!(*gossip.keys(), [key(KEY_2)]);
 }
 
 #[tokio::test]
 async fn missing_key_file_prevents_the_start() {
     let missing = GossipKeys::File("/nowhere/keys".into());
-    let error = load(&missing).await.unwrap_err().to_string();
+    let error = load_keyring(&missing).await.unwrap_err().to_string();
     assert!(error.contains("/nowhere/keys"), "{error}");
-    let error = load(&GossipKeys::File("/".into())).await.unwrap_err();
+    let error = load_keyring(&GossipKeys::File("/".into()))
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("\"/\""), "{error}");
-    assert_eq!(load(&GossipKeys::None).await.unwrap(), None);
+    assert_eq!(load_keyring(&GossipKeys::None).await.unwrap(), None);
 }

@@ -18,7 +18,7 @@ use super::{KeyChange::*, *};
 use crate::{
     commands::{self, CommandError, InvitationRequest},
     exchange::{ExpectedHost, KeyServer, compat},
-    join::seed_key_exchange::SeedKeys,
+    join::seed_key_exchange::SeedKeyFetcher,
     key_document::tests::token,
     store::{NotMemberError, startup::load_identity, tests::settings},
     token::{InvitationCredentials, JoinToken, Secret},
@@ -44,7 +44,7 @@ impl memberlist::Delegate for Responder {
         Bytes::new()
     }
 
-    fn secret_reply(&self, theirs: &Bytes) -> Option<Bytes> {
+    fn reply_to_encrypted_query(&self, theirs: &Bytes) -> Option<Bytes> {
         self.0.respond(QueryTopic::Keys, theirs)
     }
 }
@@ -72,7 +72,7 @@ async fn member(
             connections_tx,
         }),
     };
-    let started = memberlist::start_sharing(config, responder.clone(), shared).await;
+    let started = memberlist::start_on_shared_port(config, responder.clone(), shared).await;
     // Events are dropped without a receiver.
     let (gossip, ..) = started.unwrap();
     (gossip, responder, connections_rx)
@@ -89,7 +89,7 @@ impl Agent {
         if let Some(other) = others.first() {
             agent
                 .store
-                .update(|trust| trust.document = other.store.document());
+                .update(|trust| trust.document = other.store.key_document());
         }
         join(&agent.gossip, others).await;
         agent
@@ -101,8 +101,8 @@ impl Agent {
         let store = Arc::new(KeyStore::open(path, token, settings(name)).unwrap().0);
         let host_key = has_host_key.then_some(store.identity().fingerprint);
         let (gossip, responder, connections_rx) =
-            member(name, store.document().keyring(), host_key).await;
-        store.attach(gossip.clone());
+            member(name, store.key_document().keyring(), host_key).await;
+        store.attach_gossip(gossip.clone());
         compat::serve(&responder.0, store.clone());
         tokio::spawn(KeyServer::Store(store.clone(), mpsc::channel(1).0).serve(connections_rx));
         Self {
@@ -121,7 +121,7 @@ impl Agent {
     }
 
     async fn change(&self, wanted: KeyChange) -> Result<ChangeReport, ChangeError> {
-        change(&self.store, wanted, &BTreeSet::new()).await
+        change_keys(&self.store, wanted, &BTreeSet::new()).await
     }
 
     async fn expect(&self, wanted: KeyChange, is_done: bool, problems: &[(&str, KeyProblem)]) {
@@ -161,23 +161,27 @@ async fn three_agents() -> [Agent; 3] {
 async fn simultaneous_rotations_agree_and_list_no_host() {
     let [a, b, c] = three_agents().await;
     for _ in 0..10 {
-        let before = a.store.document();
+        let before = a.store.key_document();
         tokio::join!(a.expect(Rotate, true, &[]), b.expect(Rotate, true, &[]),);
         c.expect(Finish, true, &[]).await;
-        let after = a.store.document();
+        let after = a.store.key_document();
         assert_ne!(after.primary(), before.primary());
-        assert!([&b, &c].iter().all(|agent| agent.store.document() == after));
+        assert!(
+            [&b, &c]
+                .iter()
+                .all(|agent| agent.store.key_document() == after)
+        );
     }
 }
 
 #[tokio::test]
 async fn rotation_goes_on_without_a_member_that_has_just_failed() {
     let [a, b, c] = three_agents().await;
-    let before = a.store.document();
+    let before = a.store.key_document();
     c.gossip.shutdown().await;
     assert!(a.gossip.member("c").is_some());
     a.expect(Rotate, true, &[("c", KeyProblem::Away)]).await;
-    assert_ne!(b.store.document().primary(), before.primary());
+    assert_ne!(b.store.key_document().primary(), before.primary());
 }
 
 #[tokio::test]
@@ -191,15 +195,15 @@ async fn departed_members_block_finish_on_every_host() {
     a.expect(Rotate, true, &away).await;
     let late = Agent::start("late", &[&a, &b]).await;
     late.expect(Finish, false, &away).await;
-    let before = late.store.document();
+    let before = late.store.key_document();
     for wanted in [Rotate, Finish, Open] {
-        let refused = change(&late.store, wanted, &["x".to_owned()].into()).await;
+        let refused = change_keys(&late.store, wanted, &["x".to_owned()].into()).await;
         let (name, nearest) = ("x".to_owned(), "c".to_owned());
         assert_eq!(refused, Err(ChangeError::UnknownHost { name, nearest }));
     }
-    assert_eq!(late.store.document(), before);
+    assert_eq!(late.store.key_document(), before);
     let without = BTreeSet::from(["c".to_owned()]);
-    let finished = change(&late.store, Finish, &without).await;
+    let finished = change_keys(&late.store, Finish, &without).await;
     assert!(finished.unwrap().is_done);
 }
 
@@ -209,7 +213,7 @@ async fn agent_that_cannot_save_is_listed_until_it_can() {
     let broken = a.break_disk();
     let here = [("a", KeyProblem::NotStoredHere)];
     a.expect(Rotate, false, &here).await;
-    assert_eq!(*a.store.document().primary(), token(1).key);
+    assert_eq!(*a.store.key_document().primary(), token(1).key);
     fs::remove_dir(broken).unwrap();
     let broken = b.break_disk();
     let there = [("b", KeyProblem::NotStored)];
@@ -225,9 +229,9 @@ async fn rotations_end_when_gossip_accepts_no_more_keys() {
     for _ in 1..16 {
         a.expect(Rotate, true, &[]).await;
     }
-    let before = a.store.document();
+    let before = a.store.key_document();
     assert_eq!(a.change(Rotate).await, Err(ChangeError::Unfinished));
-    assert_eq!(a.store.document(), before);
+    assert_eq!(a.store.key_document(), before);
     a.expect(Finish, true, &[]).await;
     assert_eq!(a.change(Finish).await, Err(ChangeError::Finished));
 }
@@ -259,8 +263,8 @@ async fn host_with_own_keys_blocks_each_step(has_host_key: bool) {
     let keys = |keys: [&Key; 2]| Keyring::from_keys(keys.map(Clone::clone)).unwrap();
 
     a.expect(Rotate, false, &problem(LacksNext)).await;
-    let document = a.store.document();
-    let (old, new) = (document.primary(), document.next().unwrap());
+    let document = a.store.key_document();
+    let (old, new) = (document.primary(), document.next_key().unwrap());
     own.replace_keyring(keys([old, new])).unwrap();
     a.expect(Rotate, true, &problem(EncryptsWithOld)).await;
     a.expect(Finish, false, &problem(EncryptsWithOld)).await;
@@ -302,9 +306,9 @@ async fn expulsion_changes_the_key_without_the_host_and_tells_it() {
         (report.change.confirmed, report.away),
         (names(&["a", "b"]), names(&[]))
     );
-    let document = a.store.document();
+    let document = a.store.key_document();
     assert!(!document.is_changing() && *document.primary() != token(1).key);
-    assert_eq!(b.store.document(), document);
+    assert_eq!(b.store.key_document(), document);
     a.until_members_are(2).await;
     b.until_members_are(2).await;
     let refused = c.exchange_with(&b).await;
@@ -312,14 +316,14 @@ async fn expulsion_changes_the_key_without_the_host_and_tells_it() {
         matches!(refused, Err(ExchangeError::Refused(Rejection::Expelled(_)))),
         "{refused:?}"
     );
-    assert_eq!(c.store.document(), KeyDocument::from_token(&token(1)));
+    assert_eq!(c.store.key_document(), KeyDocument::from_token(&token(1)));
     assert_eq!(
         commands::expel(&c.store, "a").await,
         Err(NotMemberError::Expelled.into())
     );
     // The expelled host does not count as offline, and repeating the command changes nothing.
     assert!(commands::expel(&b.store, "c").await.unwrap().change.is_done);
-    assert_eq!(b.store.document(), document);
+    assert_eq!(b.store.key_document(), document);
     b.expect(Rotate, true, &[]).await;
     a.expect(Finish, true, &[]).await;
 }
@@ -335,10 +339,10 @@ async fn simultaneous_expulsions_end_with_a_key_that_neither_host_has() {
         commands::expel(&b.store, "d")
     );
     assert!(reports.0.unwrap().change.is_done && reports.1.unwrap().change.is_done);
-    let document = a.store.document();
-    assert_eq!(b.store.document(), document);
+    let document = a.store.key_document();
+    assert_eq!(b.store.key_document(), document);
     for expelled in [c, d] {
-        let theirs = expelled.store.document();
+        let theirs = expelled.store.key_document();
         assert!(
             theirs
                 .keys()
@@ -350,7 +354,7 @@ async fn simultaneous_expulsions_end_with_a_key_that_neither_host_has() {
 #[tokio::test]
 async fn expulsion_refuses_what_would_go_wrong() {
     let a = Agent::start("a", &[]).await;
-    let before = a.store.document();
+    let before = a.store.key_document();
     assert_eq!(
         commands::expel(&a.store, "a").await,
         Err(CommandError::OwnHost)
@@ -371,7 +375,7 @@ async fn expulsion_refuses_what_would_go_wrong() {
         commands::expel(&a.store, "b").await,
         Err(CommandError::Unable("older".into()))
     );
-    assert_eq!(a.store.document(), before);
+    assert_eq!(a.store.key_document(), before);
 }
 
 #[tokio::test]
@@ -381,12 +385,15 @@ async fn keys_travel_in_gossip_only_while_a_member_has_no_host_key() {
     let older = Agent::with("older", &token(1), false).await;
     let ask = async || compat::exchange_at(&older.store, a.gossip.local_addr()).await;
     assert!(ask().await.is_err());
-    assert_eq!(older.store.document(), KeyDocument::from_token(&token(1)));
+    assert_eq!(
+        older.store.key_document(),
+        KeyDocument::from_token(&token(1))
+    );
     join(&older.gossip, &[&a]).await;
     a.until_members_are(2).await;
     ask().await.unwrap();
     a.expect(Finish, true, &[]).await;
-    assert_eq!(older.store.document(), a.store.document());
+    assert_eq!(older.store.key_document(), a.store.key_document());
 }
 
 #[tokio::test]
@@ -403,7 +410,7 @@ async fn invitation_brings_the_keys_once_and_only_from_its_inviter() {
         is_invitation: true,
         ..token(1)
     };
-    let redeem = async |host: &Agent, at: &Agent| match SeedKeys(host.store.clone())
+    let redeem = async |host: &Agent, at: &Agent| match SeedKeyFetcher(host.store.clone())
         .renew(vec![at.gossip.local_addr()])
         .await
     {
@@ -420,7 +427,7 @@ async fn invitation_brings_the_keys_once_and_only_from_its_inviter() {
     join(&first.gossip, &[&b]).await;
     let directory = StateDirectory::open(first.directory.path(), true);
     let (restarted, _) = KeyStore::open(directory, &line, settings("first")).unwrap();
-    assert_eq!(restarted.document(), a.store.document());
+    assert_eq!(restarted.key_document(), a.store.key_document());
     assert_eq!(
         restarted.identity().fingerprint,
         first.store.identity().fingerprint

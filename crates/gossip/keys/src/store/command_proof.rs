@@ -12,7 +12,7 @@ use std::{
 use data_encoding::HEXLOWER;
 use zeroize::Zeroizing;
 
-use crate::{random, store::state_files};
+use crate::{random_bytes, store::state_files};
 
 /// Directory of proofs in the state directory.
 const PROOFS_DIR: &str = "key-changes";
@@ -23,13 +23,13 @@ const CONTENT_BYTES_MAX: u64 = 64 << 10;
 
 /// Proof that a process may change the keys of the agent with this state directory. Valid once, and
 /// until it is dropped.
-pub struct Proof {
+pub struct CommandProof {
     file: PathBuf,
     /// The token that the command presents to the agent.
     pub text: String,
 }
 
-impl Proof {
+impl CommandProof {
     /// Creates a proof. The agent reads `content` from the proof file, so it never passes through
     /// the API.
     ///
@@ -37,7 +37,7 @@ impl Proof {
     /// If the caller cannot write to the state directory, or the system has no random numbers.
     /// `NotFound` if the agent does not accept proofs.
     pub fn create(directory: &Path, content: &[u8]) -> io::Result<Self> {
-        let text = HEXLOWER.encode(&random::<PROOF_BYTES>()?);
+        let text = HEXLOWER.encode(&random_bytes::<PROOF_BYTES>()?);
         let proofs = directory.join(PROOFS_DIR);
         // If the state directory was repaired after the agent started, the proof directory is
         // missing. Create it with the agent as its owner, so that the agent can remove the proof.
@@ -59,13 +59,13 @@ impl Proof {
 }
 
 /// Hides the text, which is also the name of the file.
-impl fmt::Debug for Proof {
+impl fmt::Debug for CommandProof {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Proof(hidden)")
     }
 }
 
-impl Drop for Proof {
+impl Drop for CommandProof {
     fn drop(&mut self) {
         // The agent has removed the file if it has accepted the proof.
         let _ = fs::remove_file(&self.file);
@@ -82,7 +82,7 @@ pub(crate) fn create_directory(state: &Path) -> bool {
 
 /// Prepares the proof directory at agent startup, and removes proofs left by killed commands.
 /// Blocks.
-pub fn prepare(state: &Path) {
+pub fn prepare_proof_directory(state: &Path) {
     create_directory(state);
     let proofs = fs::read_dir(state.join(PROOFS_DIR));
     for proof in proofs.into_iter().flatten().flatten() {
@@ -95,8 +95,8 @@ pub fn prepare(state: &Path) {
 /// Blocks.
 ///
 /// # Errors
-/// As [`Proof::create`].
-pub fn lock(state: &Path) -> io::Result<File> {
+/// As [`CommandProof::create`].
+pub fn lock_key_commands(state: &Path) -> io::Result<File> {
     let proofs = File::open(state.join(PROOFS_DIR))?;
     proofs.lock()?;
     Ok(proofs)
@@ -129,19 +129,19 @@ mod tests {
     fn proof_is_secret_and_valid_once() {
         let directory = tempfile::tempdir().unwrap();
         let state = directory.path();
-        let missing = Proof::create(state, b"order").unwrap_err();
+        let missing = CommandProof::create(state, b"order").unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
-        prepare(state);
+        prepare_proof_directory(state);
         let mode = fs::metadata(state.join(PROOFS_DIR))
             .unwrap()
             .permissions()
             .mode();
         assert_eq!(mode & 0o777, 0o700);
 
-        let proof = Proof::create(state, b"order").unwrap();
+        let proof = CommandProof::create(state, b"order").unwrap();
         assert_eq!(*consume(state, &proof.text).unwrap(), b"order");
         assert!(consume(state, &proof.text).is_none());
-        let unused = Proof::create(state, b"order").unwrap().text.clone();
+        let unused = CommandProof::create(state, b"order").unwrap().text.clone();
         assert!(
             consume(state, &unused).is_none(),
             "expires with its command"
@@ -149,8 +149,8 @@ mod tests {
         for wrong in ["", "..", "../gossip-keys.json"] {
             assert!(consume(state, wrong).is_none(), "{wrong}");
         }
-        let killed = Proof::create(state, b"order").unwrap();
-        prepare(state);
+        let killed = CommandProof::create(state, b"order").unwrap();
+        prepare_proof_directory(state);
         assert!(
             consume(state, &killed.text).is_none(),
             "expires with its agent"

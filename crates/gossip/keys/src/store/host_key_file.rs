@@ -16,12 +16,12 @@ use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile, is_from
 use tracing::info;
 use zeroize::Zeroizing;
 
-use crate::{random, roster::Id};
+use crate::{random_bytes, roster::Id};
 
 /// Name of the file in the state directory.
-pub(crate) const FILE: &str = "host-key.json";
-const HOST_KEY: StateFile = StateFile {
-    name: FILE,
+pub(crate) const HOST_KEY_FILE_NAME: &str = "host-key.json";
+const HOST_KEY_STATE_FILE: StateFile = StateFile {
+    name: HOST_KEY_FILE_NAME,
     version: 1,
     bytes_max: 4 << 10,
     kind: RetentionPolicy::Secret,
@@ -48,7 +48,7 @@ struct StoredKeyPair {
 
 impl StoredKeyPair {
     fn new(line: Option<Id>) -> io::Result<Self> {
-        let seed = BASE64.encode(&*Zeroizing::new(random::<32>()?));
+        let seed = BASE64.encode(&*Zeroizing::new(random_bytes::<32>()?));
         Ok(Self { seed, line })
     }
 
@@ -95,7 +95,7 @@ pub(crate) fn load_or_generate(
     ip: IpAddr,
     lines: JoinLineIds,
 ) -> io::Result<TunnelKey> {
-    let stored = directory.load(HOST_KEY, parse).filter(|file| {
+    let stored = directory.load(HOST_KEY_STATE_FILE, parse).filter(|file| {
         let is_copy = is_from_other_host(&file.host, name, ip);
         if is_copy {
             let original = &file.host.0;
@@ -125,7 +125,7 @@ pub(crate) fn load_or_generate(
     };
     if stored.as_ref() != Some(&file) {
         // `StateDirectory` reports a failed write and retries it.
-        directory.save(HOST_KEY, HOST_KEY.encode(&file));
+        directory.save(HOST_KEY_STATE_FILE, HOST_KEY_STATE_FILE.encode(&file));
     }
     file.pending.as_ref().unwrap_or(&file.pair).seed()
 }
@@ -167,8 +167,8 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(HOST_KEY, |directory| {
-            HOST_KEY.encode(&directory.load(HOST_KEY, parse).unwrap())
+        sys::release_fixtures::assert_state_survives(HOST_KEY_STATE_FILE, |directory| {
+            HOST_KEY_STATE_FILE.encode(&directory.load(HOST_KEY_STATE_FILE, parse).unwrap())
         });
     }
 }

@@ -11,9 +11,9 @@ use sys::files::state_file::{RetentionPolicy, StateFile};
 use crate::token::JoinToken;
 
 /// Name of the file in the state directory.
-pub const LINE_FILE: &str = "join-line.json";
-const LINE: StateFile = StateFile {
-    name: LINE_FILE,
+pub const JOIN_LINE_FILE_NAME: &str = "join-line.json";
+const JOIN_LINE_STATE_FILE: StateFile = StateFile {
+    name: JOIN_LINE_FILE_NAME,
     version: 1,
     bytes_max: 64 << 10,
     kind: RetentionPolicy::Secret,
@@ -21,7 +21,7 @@ const LINE: StateFile = StateFile {
 };
 
 #[derive(Serialize, Deserialize)]
-struct LineFile {
+struct JoinLineFile {
     line: String,
 }
 
@@ -30,10 +30,10 @@ struct LineFile {
 /// # Errors
 /// If the file exists but cannot be read, or is invalid.
 pub fn read(directory: &Path) -> io::Result<Option<JoinToken>> {
-    LINE.read(directory, |content| {
+    JOIN_LINE_STATE_FILE.read(directory, |content| {
         // The parser's message may quote the secret.
         let damaged = |_| io::Error::other("it is damaged");
-        let file: LineFile = serde_json::from_slice(content).map_err(damaged)?;
+        let file: JoinLineFile = serde_json::from_slice(content).map_err(damaged)?;
         JoinToken::parse(&file.line).map_err(io::Error::other)
     })
 }
@@ -45,7 +45,11 @@ pub fn read(directory: &Path) -> io::Result<Option<JoinToken>> {
 /// If the file cannot be written.
 pub fn write(directory: &Path, token: &JoinToken) -> io::Result<()> {
     let line = token.encode().to_string();
-    LINE.write(directory, &LINE.encode(&LineFile { line }), None)
+    JOIN_LINE_STATE_FILE.write(
+        directory,
+        &JOIN_LINE_STATE_FILE.encode(&JoinLineFile { line }),
+        None,
+    )
 }
 
 #[cfg(test)]
@@ -58,7 +62,7 @@ mod tests {
     #[test]
     fn line_is_secret_and_no_error_quotes_it() {
         let directory = tempfile::tempdir().unwrap();
-        let (directory, file) = (directory.path(), directory.path().join(LINE_FILE));
+        let (directory, file) = (directory.path(), directory.path().join(JOIN_LINE_FILE_NAME));
         assert_eq!(read(directory).unwrap(), None);
         write(directory, &token(1)).unwrap();
         assert_eq!(read(directory).unwrap(), Some(token(1)));
@@ -73,10 +77,10 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_are_read_and_written() {
-        sys::release_fixtures::assert_state_survives(LINE, |directory| {
+        sys::release_fixtures::assert_state_survives(JOIN_LINE_STATE_FILE, |directory| {
             let directory = directory.path().unwrap();
             write(directory, &read(directory).unwrap().unwrap()).unwrap();
-            fs::read(directory.join(LINE_FILE)).unwrap()
+            fs::read(directory.join(JOIN_LINE_FILE_NAME)).unwrap()
         });
     }
 }

@@ -20,13 +20,13 @@ use catalog::{Fingerprint, TunnelKey};
 use cluster_state::{attachment_state::Attachment, member_meta};
 use memberlist::{Handle, Key, Member};
 use net::host_key::fingerprint_of;
-use sys::{files::state_file::StateDirectory, lock, task::blocking};
+use sys::{files::state_file::StateDirectory, lock, task::run_blocking_work};
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
 use self::{
-    startup::{HostSettings, StartupState, StoredCluster},
-    state_files::{KEYS, KEYS_FILE, REPLACED},
+    startup::{HostSettings, StartupState, StoredKeysMatch},
+    state_files::{KEYS_FILE, KEYS_STATE_FILE, REPLACED_FILE_SUFFIX},
 };
 use crate::{
     key_document::{KeyDocument, Protection, StoredKeys},
@@ -66,7 +66,7 @@ pub struct KeyStore {
     /// other at once would both be left without keys.
     pub(crate) is_switching_cluster: AtomicBool,
     /// Set only in the temporary store that tests a join line; see [`crate::join::trial_join`].
-    pub(crate) candidacy: Option<Candidacy>,
+    pub(crate) candidacy: Option<TrialJoinContext>,
     /// Set once gossip has started.
     gossip: OnceLock<Handle>,
     /// Set once peers start testing whether this host is reachable.
@@ -85,7 +85,7 @@ struct SavedState {
 
 /// The parts of the running agent that a trial join uses.
 #[derive(Debug)]
-pub(crate) struct Candidacy {
+pub(crate) struct TrialJoinContext {
     /// The agent's gossip handle, used only to open connections.
     pub(crate) gossip: Handle,
     /// The agent's advertised gossip address.
@@ -120,12 +120,12 @@ impl KeyStore {
         host: HostSettings<'_>,
     ) -> io::Result<(Self, TunnelKey)> {
         let start = StartupState::load(&directory, token, host)?;
-        if start.cluster == StoredCluster::Other {
+        if start.cluster == StoredKeysMatch::Other {
             info!(
                 "the join line is new to this host: once its cluster has admitted the host, the previous gossip keys are in \
-                 {KEYS_FILE}.{REPLACED}"
+                 {KEYS_FILE}.{REPLACED_FILE_SUFFIX}"
             );
-            directory.back_up(KEYS, REPLACED);
+            directory.back_up_on_next_write(KEYS_STATE_FILE, REPLACED_FILE_SUFFIX);
         }
         let seed = start.seed.clone();
         let store = Self::new(directory, token, start)?;
@@ -147,7 +147,7 @@ impl KeyStore {
             saved: Mutex::new(SavedState {
                 document: None,
                 roster: start.stored_roster,
-                is_of_other_cluster: start.cluster == StoredCluster::Other,
+                is_of_other_cluster: start.cluster == StoredKeysMatch::Other,
             }),
             missed: Mutex::default(),
             missed_exchange: Notify::new(),
@@ -171,19 +171,19 @@ impl KeyStore {
     }
 
     /// Returns the current document.
-    pub fn document(&self) -> KeyDocument {
+    pub fn key_document(&self) -> KeyDocument {
         self.trust_tx.borrow().document.clone()
     }
 
     /// Returns the keys for gossip and tunnels.
-    pub fn gossip_document(&self) -> KeyDocument {
-        self.gossip_document_of(&self.trust())
+    pub fn effective_gossip_keys(&self) -> KeyDocument {
+        self.effective_gossip_keys_of(&self.trust())
     }
 
     /// Returns the keys that gossip should use. An expelled host gets a key that no other host has:
     /// with the old keys, it could join a member that has lost its state and restarted with its
     /// original join line.
-    fn gossip_document_of(&self, trust: &Trust) -> KeyDocument {
+    fn effective_gossip_keys_of(&self, trust: &Trust) -> KeyDocument {
         match trust.roster.expulsion_of(self.own.fingerprint) {
             Some(_) => KeyDocument::new(self.isolation_key.clone(), false),
             None => trust.document.clone(),
@@ -191,7 +191,7 @@ impl KeyStore {
     }
 
     /// Connects the store to gossip once that has started, so that key changes are applied to it.
-    pub fn attach(&self, gossip: Handle) {
+    pub fn attach_gossip(&self, gossip: Handle) {
         self.ban_expelled(&gossip, &self.trust().roster);
         // Cannot fail: gossip starts only once.
         let _ = self.gossip.set(gossip);
@@ -203,7 +203,7 @@ impl KeyStore {
     }
 
     /// Returns a record of this host acting at the current time.
-    pub(crate) fn action_now(&self) -> HostAction {
+    pub(crate) fn new_host_action(&self) -> HostAction {
         HostAction {
             at: now(),
             host: self.own.name.clone(),
@@ -241,14 +241,14 @@ impl KeyStore {
         if self.lacks_keys() {
             return Err(NotMemberError::NotAdmitted);
         }
-        match self.expulsion() {
+        match self.own_expulsion() {
             Some(_) => Err(NotMemberError::Expelled),
             None => Ok(()),
         }
     }
 
     /// Returns the command that has expelled this host, if it knows of one.
-    pub(crate) fn expulsion(&self) -> Option<HostAction> {
+    pub(crate) fn own_expulsion(&self) -> Option<HostAction> {
         let trust = self.trust();
         let expulsion = trust.roster.expulsion_of(self.own.fingerprint)?;
         Some(expulsion.made.clone())
@@ -261,8 +261,8 @@ impl KeyStore {
     }
 
     /// Whether the key in the join line admits no host any more.
-    pub(crate) fn has_retired_line(&self) -> bool {
-        let document = self.document();
+    pub(crate) fn is_join_line_outdated(&self) -> bool {
+        let document = self.key_document();
         !self.token.is_invitation && document.keys().all(|key| *key != self.token.key)
     }
 
@@ -289,7 +289,7 @@ impl KeyStore {
     }
 
     /// Whether a member of this name announces this key.
-    pub(crate) fn announces(&self, name: &str, fingerprint: Fingerprint) -> bool {
+    pub(crate) fn member_has_host_key(&self, name: &str, fingerprint: Fingerprint) -> bool {
         let member = self.gossip().and_then(|gossip| gossip.member(name));
         member.is_some_and(|member| member_meta::host_key(&member.meta) == Some(fingerprint))
     }
@@ -328,7 +328,7 @@ impl KeyStore {
     /// this host. They may seem offline, but no longer need an old key.
     pub(crate) fn synced_followers(&self) -> BTreeSet<String> {
         let (names, key) = &*lock(&self.synced_followers);
-        match key.as_ref() == Some(self.document().primary()) {
+        match key.as_ref() == Some(self.key_document().primary()) {
             true => names.clone(),
             false => BTreeSet::new(),
         }
@@ -369,10 +369,10 @@ impl KeyStore {
     /// Whether this agent would still have the current keys after a restart. Blocks, because it
     /// waits for a running save and retries a failed one.
     pub(crate) fn survives_restart(&self) -> bool {
-        let document = self.document();
+        let document = self.key_document();
         let is_saved = self.save(Roster::eq_ignoring_hosts);
         // Without the file, the agent starts with the key of its token alone.
-        is_saved || (self.token.key == *document.primary() && !document.has_next())
+        is_saved || (self.token.key == *document.primary() && !document.has_next_key())
     }
 
     /// Whether the state directory is writable. Blocks.
@@ -420,7 +420,9 @@ impl KeyStore {
         if saved.document.as_ref() != Some(document) {
             let (document, token) = (document.clone(), Some(self.token.key.clone()));
             let keys = StoredKeys { document, token };
-            let is_saved = self.directory.save(KEYS, keys.encode().as_bytes().into());
+            let is_saved = self
+                .directory
+                .save(KEYS_STATE_FILE, keys.encode().as_bytes().into());
             saved.document = is_saved.then_some(keys.document);
         }
         saved.document.is_some()
@@ -434,7 +436,7 @@ impl KeyStore {
         let mut after = Trust::clone(&before);
         let result = change(&mut after);
         if after != *before {
-            self.apply(&before, &after);
+            self.apply_to_gossip(&before, &after);
             self.trust_tx.send_replace(Arc::new(after));
             drop(changing);
             self.save(Roster::eq_ignoring_hosts);
@@ -448,11 +450,11 @@ impl KeyStore {
         change: impl FnOnce(&mut Trust) -> T + Send + 'static,
     ) -> T {
         let store = self.clone();
-        blocking(move || store.update(change)).await
+        run_blocking_work(move || store.update(change)).await
     }
 
     /// Applies changed keys and new expulsions to gossip, and logs them.
-    fn apply(&self, before: &Trust, after: &Trust) {
+    fn apply_to_gossip(&self, before: &Trust, after: &Trust) {
         let Some(gossip) = self.gossip() else { return };
         let expulsions = after.roster.expulsions.iter();
         let mut new = expulsions
@@ -470,8 +472,8 @@ impl KeyStore {
                 "a host is expelled"
             );
         }
-        let document = self.gossip_document_of(after);
-        if document == self.gossip_document_of(before) {
+        let document = self.effective_gossip_keys_of(after);
+        if document == self.effective_gossip_keys_of(before) {
             return;
         }
         let (incoming, outgoing) = (document.verifies_incoming(), document.verifies_outgoing());
@@ -504,7 +506,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::{
         key_document::tests::token,
-        store::state_files::{read, store_new_cluster},
+        store::state_files::{read_stored_keys, store_new_cluster},
     };
 
     const FILE: &str = KEYS_FILE;
@@ -531,9 +533,9 @@ pub(crate) mod tests {
         let path = |name| directory.path().join(name);
         fs::write(path(FILE), "of a later version").unwrap();
         let store = open(directory.path(), 1);
-        assert_eq!(*store.document().primary(), token(1).key);
-        let stored = read(directory.path()).unwrap().unwrap();
-        assert_eq!(stored.document, store.document());
+        assert_eq!(*store.key_document().primary(), token(1).key);
+        let stored = read_stored_keys(directory.path()).unwrap().unwrap();
+        assert_eq!(stored.document, store.key_document());
         let kept = fs::read_to_string(path("gossip-keys.json.unreadable")).unwrap();
         assert_eq!(kept, "of a later version");
     }
@@ -546,7 +548,7 @@ pub(crate) mod tests {
         open(1);
         let before = text(FILE);
         let store = open(2);
-        assert_eq!(*store.document().primary(), token(2).key);
+        assert_eq!(*store.key_document().primary(), token(2).key);
         assert_eq!(text(FILE), before, "until that cluster takes the host in");
         store.update(|trust| trust.document = trust.document.with_protection(Protection::Private));
         assert_eq!(text("gossip-keys.json.replaced"), before);
@@ -558,13 +560,16 @@ pub(crate) mod tests {
     fn expelled_host_gives_up_its_keys_for_good() {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path(), 1);
-        let (own, command) = (store.identity().fingerprint, store.action_now());
+        let (own, command) = (store.identity().fingerprint, store.new_host_action());
         store.update(|trust| trust.record_own_expulsion(own, "h1", command));
         for store in [store, open(directory.path(), 1)] {
             assert_eq!(store.require_membership(), Err(NotMemberError::Expelled));
-            assert_ne!(*store.gossip_document().primary(), token(1).key);
+            assert_ne!(*store.effective_gossip_keys().primary(), token(1).key);
         }
         let state = StateDirectory::open(directory.path(), true);
-        assert_ne!(state_files::first_key(&state, "h1").unwrap(), token(1).key);
+        assert_ne!(
+            state_files::new_cluster_key(&state, "h1").unwrap(),
+            token(1).key
+        );
     }
 }

@@ -63,7 +63,7 @@ fn load_identity_for(
 
 /// Whether the stored keys belong to the cluster of a join line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoredCluster {
+pub enum StoredKeysMatch {
     /// There are no stored keys.
     None,
     /// The stored keys belong to the join line's cluster, and the host keeps using them.
@@ -79,7 +79,7 @@ pub(crate) struct StartupState {
     /// Seed of the host's pair.
     pub(crate) seed: TunnelKey,
     pub(crate) trust: Trust,
-    pub(crate) cluster: StoredCluster,
+    pub(crate) cluster: StoredKeysMatch,
     /// The roster on disk.
     pub(crate) stored_roster: Option<Roster>,
 }
@@ -121,10 +121,10 @@ impl StartupState {
             Some(stored) if is_known || is_invited_again => {
                 trust.document = stored.document;
                 trust.roster = roster.clone().unwrap_or_default();
-                StoredCluster::Same
+                StoredKeysMatch::Same
             }
-            Some(_) => StoredCluster::Other,
-            None => StoredCluster::None,
+            Some(_) => StoredKeysMatch::Other,
+            None => StoredKeysMatch::None,
         };
         trust.roster.enrol(own.fingerprint, &own.name, now());
         Ok(Self {

@@ -17,16 +17,16 @@ use crate::{
 
 /// Name of the file with the keys.
 pub const KEYS_FILE: &str = "gossip-keys.json";
-pub(crate) const KEYS: StateFile = StateFile {
+pub(crate) const KEYS_STATE_FILE: StateFile = StateFile {
     name: KEYS_FILE,
-    version: key_document::VERSION,
+    version: key_document::KEY_FORMAT_VERSION,
     // Enough for sixteen valid keys and sixteen retired ones.
     bytes_max: 64 << 10,
     kind: RetentionPolicy::Secret,
     loss_effect: "the agent uses the key in its join line",
 };
 /// The roster has its own file, so that a downgraded agent leaves it alone.
-const ROSTER: StateFile = StateFile {
+const ROSTER_STATE_FILE: StateFile = StateFile {
     name: "roster.json",
     version: 1,
     bytes_max: 32 << 20,
@@ -34,7 +34,7 @@ const ROSTER: StateFile = StateFile {
     loss_effect: "the agent learns of invitations and expulsions only from other hosts",
 };
 /// Suffix of the backup that is made when another cluster's keys replace the key file.
-pub(crate) const REPLACED: &str = "replaced";
+pub(crate) const REPLACED_FILE_SUFFIX: &str = "replaced";
 
 #[derive(Serialize, Deserialize)]
 struct RosterFile {
@@ -45,8 +45,8 @@ struct RosterFile {
 ///
 /// # Errors
 /// If the file exists but cannot be read, or is invalid.
-pub fn read(directory: &Path) -> io::Result<Option<StoredKeys>> {
-    KEYS.read(directory, parse_keys)
+pub fn read_stored_keys(directory: &Path) -> io::Result<Option<StoredKeys>> {
+    KEYS_STATE_FILE.read(directory, parse_keys)
 }
 
 /// Stores the keys of a new cluster. Keeps a copy of those of an earlier one.
@@ -57,8 +57,8 @@ pub fn store_new_cluster(directory: &Path, document: KeyDocument) -> io::Result<
     fs::create_dir_all(directory)?;
     let token = None;
     let content = StoredKeys { document, token }.encode();
-    KEYS.write(directory, content.as_bytes(), Some(REPLACED))?;
-    match fs::remove_file(directory.join(ROSTER.name)) {
+    KEYS_STATE_FILE.write(directory, content.as_bytes(), Some(REPLACED_FILE_SUFFIX))?;
+    match fs::remove_file(directory.join(ROSTER_STATE_FILE.name)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
@@ -66,7 +66,7 @@ pub fn store_new_cluster(directory: &Path, document: KeyDocument) -> io::Result<
 
 /// Reason why a host cannot create a cluster.
 #[derive(Debug, thiserror::Error)]
-pub enum FirstKeyError {
+pub enum NewClusterKeyError {
     /// The stored keys belong to a cluster with the named hosts, and may be this host's only way to
     /// rejoin it.
     #[error("its state directory has the keys of a cluster with {}", format_list_up_to(.0, 4))]
@@ -80,7 +80,7 @@ pub enum FirstKeyError {
 ///
 /// # Errors
 /// If the host has the keys of another cluster, or cannot store a key.
-pub fn first_key(directory: &StateDirectory, name: &str) -> Result<Key, FirstKeyError> {
+pub fn new_cluster_key(directory: &StateDirectory, name: &str) -> Result<Key, NewClusterKeyError> {
     if let Some(StoredKeys { document, token }) = load_keys(directory) {
         // `join-token` created this key, so other hosts may already have its join line.
         if token.is_none() && document.protection == Protection::Private {
@@ -90,7 +90,7 @@ pub fn first_key(directory: &StateDirectory, name: &str) -> Result<Key, FirstKey
         let names = roster.hosts.values().map(|host| host.name.clone());
         let others = Vec::from_iter(names.filter(|other| other != name));
         if !others.is_empty() && !roster.is_expelled_name(name) {
-            return Err(FirstKeyError::InUse(others));
+            return Err(NewClusterKeyError::InUse(others));
         }
     }
     let key = crate::random_key()?;
@@ -107,18 +107,21 @@ fn parse_keys(content: &[u8]) -> io::Result<StoredKeys> {
 }
 
 pub(crate) fn load_keys(directory: &StateDirectory) -> Option<StoredKeys> {
-    directory.load(KEYS, parse_keys)
+    directory.load(KEYS_STATE_FILE, parse_keys)
 }
 
 pub(crate) fn load_roster(directory: &StateDirectory) -> Option<Roster> {
-    let file: RosterFile = directory.load_json(ROSTER)?;
+    let file: RosterFile = directory.load_json(ROSTER_STATE_FILE)?;
     Some(file.roster)
 }
 
 /// Saves the roster, and returns whether that succeeded.
 pub(crate) fn save_roster(directory: &StateDirectory, roster: &Roster) -> bool {
     let roster = roster.clone();
-    directory.save(ROSTER, ROSTER.encode(&RosterFile { roster }))
+    directory.save(
+        ROSTER_STATE_FILE,
+        ROSTER_STATE_FILE.encode(&RosterFile { roster }),
+    )
 }
 
 #[cfg(test)]
@@ -127,12 +130,12 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        sys::release_fixtures::assert_state_survives(KEYS, |directory| {
+        sys::release_fixtures::assert_state_survives(KEYS_STATE_FILE, |directory| {
             load_keys(directory).unwrap().encode().as_bytes().into()
         });
-        sys::release_fixtures::assert_state_survives(ROSTER, |directory| {
+        sys::release_fixtures::assert_state_survives(ROSTER_STATE_FILE, |directory| {
             let roster = load_roster(directory).unwrap();
-            ROSTER.encode(&RosterFile { roster })
+            ROSTER_STATE_FILE.encode(&RosterFile { roster })
         });
     }
 }

@@ -45,7 +45,7 @@ impl Host {
         Peer {
             fingerprint: self.fingerprint,
             name: self.fingerprint.short(),
-            passes: self.trust.passes(self.fingerprint),
+            passes: self.trust.key_proofs(self.fingerprint),
         }
     }
 
@@ -83,7 +83,8 @@ impl Host {
     fn admit(&mut self, secret: &[u8], number: u16, now: Timestamp) -> Result<Self, Rejection> {
         let mut new = Self::new(number, &key(u16::MAX));
         let mut peer = new.peer();
-        self.trust.admit(self.fingerprint, secret, &mut peer, now)?;
+        self.trust
+            .redeem_invitation(self.fingerprint, secret, &mut peer, now)?;
         self.trust.authorize(&peer)?;
         new.trust = self.trust.clone();
         Ok(new)
@@ -97,7 +98,7 @@ impl Host {
 
     /// Takes one step of an expulsion. Returns whether there was one.
     fn step(&mut self, new_key: Key) -> bool {
-        let next = self.trust.next_without_expelled(new_key);
+        let next = self.trust.next_expulsion_step(new_key);
         next.map(|next| self.trust.document = next).is_some()
     }
 
@@ -120,7 +121,11 @@ impl Host {
 
     fn keys(&self) -> Vec<Key> {
         let document = &self.trust.document;
-        document.keys().chain(document.retired()).cloned().collect()
+        document
+            .keys()
+            .chain(document.retired_keys())
+            .cloned()
+            .collect()
     }
 }
 
@@ -167,8 +172,8 @@ fn host_that_was_away_catches_up_until_a_rotation_is_finished_without_it() {
         a.complete(&key(number));
     }
     let mut finished = a.clone();
-    let rotated = a.trust.document.with_next(key(3)).unwrap();
-    finished.trust.document = rotated.with_next_in_use().without_old_keys();
+    let rotated = a.trust.document.with_next_key(key(3)).unwrap();
+    finished.trust.document = rotated.with_next_key_as_primary().without_old_keys();
     assert_eq!(away.clone().meet(&mut finished), Err(Rejection::NoKey));
 
     assert_eq!(away.meet(&mut a), Ok(()));
@@ -209,7 +214,7 @@ fn invitation_admits_its_number_of_hosts_in_its_time_at_its_inviter() {
     for number in [7, 8, 8] {
         a.admit(b"two", number, NOW).unwrap();
     }
-    let later = NOW.plus(READMIT_WINDOW);
+    let later = NOW.plus(INVITATION_REUSE_WINDOW);
     assert!(matches!(
         a.admit(b"two", 8, later),
         Err(Rejection::UsedUp(_))
@@ -263,8 +268,8 @@ fn end_of_a_guest_or_of_its_inviter_survives_a_host_that_was_away() {
 fn expulsion_makes_room_when_gossip_accepts_no_more_keys() {
     let [mut a, x] = cluster();
     for number in 1..16 {
-        let rotated = a.trust.document.with_next(key(number)).unwrap();
-        a.trust.document = rotated.with_next_in_use();
+        let rotated = a.trust.document.with_next_key(key(number)).unwrap();
+        a.trust.document = rotated.with_next_key_as_primary();
     }
     a.expel(100, x.fingerprint);
     a.complete(&key(16));
@@ -343,9 +348,9 @@ impl Scenario {
         let (new_key, host) = (key(self.number), &mut self.hosts[index]);
         if !host.step(new_key.clone()) && may_rotate {
             let document = &mut host.trust.document;
-            *document = match document.next() {
-                Some(_) => document.with_next_in_use(),
-                None => document.with_next(new_key.clone()).unwrap(),
+            *document = match document.next_key() {
+                Some(_) => document.with_next_key_as_primary(),
+                None => document.with_next_key(new_key.clone()).unwrap(),
             };
         }
         if host.keys().contains(&new_key) {

@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 
 use super::decode_errors;
 use super::event_backlog::EventBacklog;
-use super::security::{self, Security};
+use super::security::{self, SharedEnvelope};
 use super::sockets;
 use super::stats::{SharedStats, micros};
 use super::streams::{StreamError, Streams};
@@ -32,7 +32,7 @@ const DATAGRAMS_PER_ITERATION: usize = 256;
 const DATAGRAMS_BEFORE_TIMERS: usize = 8192;
 
 /// Maximum number of queued commands of the application and of streams.
-const COMMANDS_MAX: usize = 4096;
+const QUEUED_COMMANDS_MAX: usize = 4096;
 
 /// Maximum commands handled per event-loop iteration.
 const COMMANDS_PER_ITERATION: usize = 1024;
@@ -51,7 +51,7 @@ pub(super) struct CoreQueue {
 
 impl CoreQueue {
     pub(super) fn new() -> (Self, mpsc::Receiver<CoreJob>) {
-        let (commands_tx, commands_rx) = mpsc::channel(COMMANDS_MAX);
+        let (commands_tx, commands_rx) = mpsc::channel(QUEUED_COMMANDS_MAX);
         (Self { commands_tx }, commands_rx)
     }
 
@@ -93,7 +93,7 @@ impl CoreQueue {
 
 pub(super) struct CoreTask {
     pub(super) node: Node,
-    security: Arc<Security>,
+    security: Arc<SharedEnvelope>,
     udp: UdpSocket,
     bound: SocketAddr,
     events_tx: mpsc::Sender<Event>,
@@ -189,7 +189,7 @@ impl CoreTask {
         for _ in 0..count {
             match self.udp.try_recv_from(&mut self.buffer) {
                 Ok((length, from)) => {
-                    let from = sockets::canonical(from);
+                    let from = sockets::canonical_addr(from);
                     let is_allowed = self.node.config().allows_ip(from.ip());
                     self.stats.update(|stats| {
                         stats.packets_in += 1;
@@ -204,7 +204,7 @@ impl CoreTask {
                         Err(error) => vec![error],
                     };
                     for error in errors {
-                        let kind = decode_errors::kind(&error);
+                        let kind = decode_errors::error_kind(&error);
                         self.stats.record_error(kind, from, &error);
                     }
                     // Deliver events after each datagram: the node's event queue is unbounded.
@@ -251,10 +251,10 @@ impl CoreTask {
             self.members_version = version;
             self.members_tx.send_replace(Arc::new(self.node.members()));
         }
-        let version = self.node.udp_closed_version();
+        let version = self.node.tcp_only_members_version();
         if version != self.udp_closed_version {
             self.udp_closed_version = version;
-            self.report_udp_closed();
+            self.publish_tcp_only_members();
         }
         if !self.leave_waiters.is_empty() && !self.node.leave_pending() {
             for done_tx in self.leave_waiters.drain(..) {
@@ -263,22 +263,22 @@ impl CoreTask {
             }
         }
         let members = self.members_tx.borrow().len();
-        self.stats.publish(&self.node, members);
+        self.stats.update_from_node(&self.node, members);
     }
 
     /// Publishes the members that are reachable only by TCP.
-    fn report_udp_closed(&mut self) {
-        let closed = self.node.udp_closed();
-        self.stats.publish_udp_closed(closed);
+    fn publish_tcp_only_members(&mut self) {
+        let closed = self.node.tcp_only_members();
+        self.stats.publish_tcp_only_members(closed);
     }
 
     async fn send(&mut self, transmit: Transmit) {
         let envelope = self.security.envelope();
-        let datagram = match envelope.seal_packet(&transmit.bytes, security::nonce) {
+        let datagram = match envelope.seal_packet(&transmit.bytes, security::random_nonce) {
             Ok(datagram) => datagram,
             Err(error) => return self.handle_send_failure(transmit.to, &error),
         };
-        let to = sockets::destination(self.bound, transmit.to);
+        let to = sockets::destination_for_socket(self.bound, transmit.to);
         let mut sent = self.udp.try_send_to(&datagram, to);
         if would_block(&sent) {
             let writable = self.udp.writable();

@@ -11,15 +11,15 @@ use crate::wire::error::EncryptionProblem;
 
 /// An error is logged again only after this long without one of the same kind from the same
 /// address.
-const QUIET_PERIOD: Duration = Duration::from_secs(3600);
+const LOG_SUPPRESSION_PERIOD: Duration = Duration::from_secs(3600);
 /// Maximum number of remembered kinds and addresses. Beyond it, new ones are not logged until old
 /// ones expire.
 const ERRORS_REMEMBERED_MAX: usize = 1024;
 
 /// Error kind for input that none of the local keys decrypts.
-const ENCRYPTION: &str = "encryption";
+const ERROR_KIND_ENCRYPTION: &str = "encryption";
 /// Error kind for input that should have been encrypted.
-const PLAINTEXT: &str = "plaintext";
+const ERROR_KIND_PLAINTEXT: &str = "plaintext";
 
 #[derive(Debug, Default)]
 struct ErrorHistory {
@@ -30,7 +30,7 @@ struct ErrorHistory {
 impl ErrorHistory {
     /// Records an error. Returns whether it is new and should be logged.
     fn is_new(&mut self, kind: &'static str, peer: IpAddr, now: Instant) -> bool {
-        let lasts = |at: &Instant| now.duration_since(*at) < QUIET_PERIOD;
+        let lasts = |at: &Instant| now.duration_since(*at) < LOG_SUPPRESSION_PERIOD;
         if let Some(latest) = self.latest.get_mut(&(kind, peer)) {
             let lasted = lasts(latest);
             *latest = now;
@@ -54,7 +54,8 @@ pub(super) struct ErrorLog {
 }
 
 impl ErrorLog {
-    /// Logs an error if it is the first of this kind from this peer within [`QUIET_PERIOD`].
+    /// Logs an error if it is the first of this kind from this peer within
+    /// [`LOG_SUPPRESSION_PERIOD`].
     pub(super) fn record(&self, kind: &'static str, peer: SocketAddr, reason: &dyn Display) {
         let history = self.history.lock();
         let mut history = history.unwrap_or_else(PoisonError::into_inner);
@@ -64,11 +65,11 @@ impl ErrorLog {
             return;
         }
         match kind {
-            ENCRYPTION => tracing::warn!(
+            ERROR_KIND_ENCRYPTION => tracing::warn!(
                 "{peer} has no gossip key in common with this host, so they ignore each other \
                  ({reason})"
             ),
-            PLAINTEXT => tracing::warn!(
+            ERROR_KIND_PLAINTEXT => tracing::warn!(
                 "{peer} does not encrypt its gossip, so this host ignores it ({reason})"
             ),
             // This is a response to our own request, so suggesting an allow list would not help.
@@ -81,12 +82,12 @@ impl ErrorLog {
 }
 
 /// Stable name of an error, for counters.
-pub(super) fn kind(error: &WireError) -> &'static str {
+pub(super) fn error_kind(error: &WireError) -> &'static str {
     match error {
         WireError::Framing(_) => "framing",
         WireError::Label(_) => "label",
-        WireError::Encryption(EncryptionProblem::Plaintext) => PLAINTEXT,
-        WireError::Encryption(_) => ENCRYPTION,
+        WireError::Encryption(EncryptionProblem::Plaintext) => ERROR_KIND_PLAINTEXT,
+        WireError::Encryption(_) => ERROR_KIND_ENCRYPTION,
         WireError::UnknownType { .. } => "unknown_type",
         WireError::EmptyMessage => "empty_message",
         WireError::CompoundTable { .. } => "compound_table",
@@ -113,10 +114,13 @@ mod tests {
         let mut is_new = |kind, peer, minutes: u64| {
             history.is_new(kind, peer, begin + Duration::from_secs(60 * minutes))
         };
-        assert!(is_new(ENCRYPTION, one, 0) && is_new("msgpack", one, 0));
-        assert!(is_new(ENCRYPTION, other, 1));
+        assert!(is_new(ERROR_KIND_ENCRYPTION, one, 0) && is_new("msgpack", one, 0));
+        assert!(is_new(ERROR_KIND_ENCRYPTION, other, 1));
         for minutes in 1..600 {
-            assert!(!is_new(ENCRYPTION, one, minutes), "after {minutes} min");
+            assert!(
+                !is_new(ERROR_KIND_ENCRYPTION, one, minutes),
+                "after {minutes} min"
+            );
         }
         assert!(is_new("msgpack", one, 600), "it had been over for long");
     }
@@ -129,7 +133,7 @@ mod tests {
             history.is_new("msgpack", IpAddr::from(peer.to_be_bytes()), begin);
         }
         assert_eq!(history.latest.len(), ERRORS_REMEMBERED_MAX);
-        let later = begin + QUIET_PERIOD;
+        let later = begin + LOG_SUPPRESSION_PERIOD;
         assert!(history.is_new("msgpack", IpAddr::from([1, 1, 1, 1]), later));
     }
 }

@@ -78,7 +78,7 @@ mod tests {
             meta: Bytes::new(),
             incarnation,
             state: NodeState::Alive,
-            versions: Versions::OURS,
+            versions: Versions::SUPPORTED,
             silent_since: None,
         }
     }

@@ -36,7 +36,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use self::core::{CoreQueue, CoreTask};
-use self::security::Security;
+use self::security::SharedEnvelope;
 use self::stats::SharedStats;
 use self::streams::{StreamError, Streams};
 use crate::node::{ConfigError, Node, Priority, StreamRequest};
@@ -84,7 +84,7 @@ pub trait Delegate: Send + Sync + 'static {
     /// Returns the reply if `theirs` is a query sent with [`Handle::query_encrypted`], and `None`
     /// otherwise. The query arrived encrypted, and the reply is encrypted with the same key. The
     /// default returns `None`.
-    fn secret_reply(&self, theirs: &Bytes) -> Option<Bytes> {
+    fn reply_to_encrypted_query(&self, theirs: &Bytes) -> Option<Bytes> {
         let _ = theirs;
         None
     }
@@ -104,10 +104,10 @@ pub trait Delegate: Send + Sync + 'static {
         false
     }
 
-    /// Supports long polling: if `theirs` is a [`Handle::fetch`] request, returns a future to await
-    /// before replying. The future's output tells whether to reply at all. The application must
-    /// limit the number and duration of these waits. Called on the async runtime, so it must not
-    /// block.
+    /// Supports long polling: if `theirs` is a [`Handle::fetch_state`] request, returns a future to
+    /// await before replying. The future's output tells whether to reply at all. The application
+    /// must limit the number and duration of these waits. Called on the async runtime, so it must
+    /// not block.
     fn long_poll(&self, theirs: &Bytes) -> Option<Pin<Box<dyn Future<Output = bool> + Send + '_>>> {
         let _ = theirs;
         None
@@ -160,7 +160,7 @@ struct Inner {
     members_rx: watch::Receiver<Arc<Vec<Member>>>,
     stats: Arc<SharedStats>,
     streams: Arc<Streams>,
-    security: Arc<Security>,
+    security: Arc<SharedEnvelope>,
     local_addr: SocketAddr,
     cancel: CancellationToken,
     tasks: TaskTracker,
@@ -176,7 +176,8 @@ pub async fn start(
     config: Config,
     delegate: Arc<dyn Delegate>,
 ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
-    let (handle, events_rx, _) = start_sharing(config, delegate, SharedPort::default()).await?;
+    let (handle, events_rx, _) =
+        start_on_shared_port(config, delegate, SharedPort::default()).await?;
     Ok((handle, events_rx))
 }
 
@@ -195,7 +196,7 @@ pub struct SharedPort {
 ///
 /// # Errors
 /// As for [`start`].
-pub async fn start_sharing(
+pub async fn start_on_shared_port(
     mut config: Config,
     delegate: Arc<dyn Delegate>,
     shared: SharedPort,
@@ -207,8 +208,8 @@ pub async fn start_sharing(
     let listener = socket2::SockRef::from(&tcp).try_clone().map_err(failed)?;
     config.bind = local_addr;
     let node = Node::new(config.clone(), Instant::now())?;
-    let security = Arc::new(Security::new(config.envelope()));
-    // From here on only `Security` holds the keys, so that removing one there removes it
+    let security = Arc::new(SharedEnvelope::new(config.envelope()));
+    // From here on only `SharedEnvelope` holds the keys, so that removing one there removes it
     // everywhere.
     config.keyring = None;
 
@@ -341,8 +342,8 @@ impl Handle {
         outcome
     }
 
-    /// Returns the members that have failed or left, to pass to [`Handle::add_lost`] in the next
-    /// run. Failed members are retried until they respond or expire.
+    /// Returns the members that have failed or left, to pass to [`Handle::add_lost_members`] in the
+    /// next run. Failed members are retried until they respond or expire.
     pub async fn lost_members(&self) -> Vec<LostMember> {
         let lost = self
             .inner
@@ -354,20 +355,20 @@ impl Handle {
     }
 
     /// Retries members of an earlier run, as if they had failed in this one.
-    pub async fn add_lost(&self, lost: Vec<LostMember>) {
-        let add = move |core: &mut CoreTask, now| core.node.add_lost(now, lost);
+    pub async fn add_lost_members(&self, lost: Vec<LostMember>) {
+        let add = move |core: &mut CoreTask, now| core.node.add_lost_members(now, lost);
         // The core is gone only after a shutdown.
         let _ = self.inner.core.send(add).await;
     }
 
     /// Starts a state exchange with a member in the background, in addition to the periodic
     /// exchanges with members that the node selects.
-    pub fn exchange(&self, with: SocketAddr) {
+    pub fn start_state_exchange(&self, with: SocketAddr) {
         self.spawn_requests(vec![StreamRequest::exchange(with)]);
     }
 
-    /// Like [`Handle::exchange`], but both sides always send their member tables, regardless of the
-    /// delegate.
+    /// Like [`Handle::start_state_exchange`], but both sides always send their member tables,
+    /// regardless of the delegate.
     pub fn exchange_tables(&self, with: SocketAddr) {
         self.spawn_requests(vec![StreamRequest::PushPull {
             to: with,
@@ -382,12 +383,12 @@ impl Handle {
     }
 
     /// Starts a state exchange with a random member.
-    pub fn exchange_with_any(&self) {
+    pub fn exchange_with_random_member(&self) {
         // Dropped only if the command queue is full.
         let _ = self
             .inner
             .core
-            .try_send(|core, _| core.node.exchange_with_any());
+            .try_send(|core, _| core.node.exchange_with_random_member());
     }
 
     /// Sends a query to a member's application, and returns what its
@@ -402,7 +403,7 @@ impl Handle {
     }
 
     /// Like [`Handle::query`], but the query and the response are encrypted even if other messages
-    /// are not. Returns what the peer's [`Delegate::secret_reply`] returns.
+    /// are not. Returns what the peer's [`Delegate::reply_to_encrypted_query`] returns.
     ///
     /// # Errors
     /// If there are no keys, the connection fails, or there is no response. Nothing has changed.
@@ -431,13 +432,13 @@ impl Handle {
     }
 
     /// Fetches a peer's state, sending it only `request`. If the response includes the peer's
-    /// member table, applies it with [`Node::copy_table`] and also returns its digest. Every
-    /// memberlist implementation responds to an empty request with both state and table.
+    /// member table, applies it with [`Node::apply_fetched_table`] and also returns its digest.
+    /// Every memberlist implementation responds to an empty request with both state and table.
     ///
     /// # Errors
     /// If the connection fails, there is no response, or the peer is in another cluster. Nothing
     /// has changed.
-    pub async fn fetch(
+    pub async fn fetch_state(
         &self,
         to: SocketAddr,
         request: Bytes,
@@ -499,8 +500,8 @@ impl Handle {
     }
 
     /// Returns the members reachable by TCP but not by UDP, ordered by name.
-    pub fn udp_closed(&self) -> Arc<Vec<TcpOnlyMember>> {
-        self.inner.stats.udp_closed()
+    pub fn tcp_only_members(&self) -> Arc<Vec<TcpOnlyMember>> {
+        self.inner.stats.tcp_only_members()
     }
 
     /// See [`Node::take_missed_pings`].
@@ -525,7 +526,7 @@ impl Handle {
     /// # Errors
     /// The member was started without a keyring.
     pub fn replace_keyring(&self, new: Keyring) -> Result<(), KeyringError> {
-        self.inner.security.replace(new, None)
+        self.inner.security.replace_keys(new, None)
     }
 
     /// Atomically replaces all gossip keys and the `verify_incoming` and `verify_outgoing` settings
@@ -540,7 +541,7 @@ impl Handle {
         verify_outgoing: bool,
     ) -> Result<(), KeyringError> {
         let switches = Some((verify_incoming, verify_outgoing));
-        self.inner.security.replace(new, switches)
+        self.inner.security.replace_keys(new, switches)
     }
 
     /// Returns a receiver that wakes after each replacement of the keys.
@@ -549,7 +550,7 @@ impl Handle {
     }
 
     /// Returns the number of replacements of the keys since the start.
-    pub fn key_changes(&self) -> u64 {
+    pub fn key_change_count(&self) -> u64 {
         *self.inner.security.changed_tx.borrow()
     }
 

@@ -16,7 +16,7 @@ use crate::wire::{Envelope, Key, Keyring, KeyringError, NONCE_BYTES, Nonce};
 
 /// The gossip label and encryption keys that apply to all traffic.
 #[derive(Debug)]
-pub(super) struct Security {
+pub(super) struct SharedEnvelope {
     envelope: Mutex<Envelope>,
     /// Counts how often the keys have been replaced.
     pub(super) changed_tx: watch::Sender<u64>,
@@ -40,7 +40,7 @@ impl Deref for KeysInUse {
     }
 }
 
-impl Security {
+impl SharedEnvelope {
     pub(super) fn new(envelope: Envelope) -> Self {
         Self {
             envelope: Mutex::new(envelope),
@@ -70,7 +70,7 @@ impl Security {
     }
 
     /// Replaces the keys, and the switches `verify_incoming` and `verify_outgoing` if given.
-    pub(super) fn replace(
+    pub(super) fn replace_keys(
         &self,
         new: Keyring,
         switches: Option<(bool, bool)>,
@@ -93,7 +93,7 @@ impl Security {
 
 /// Returns 12 random bytes from the operating system. With 2³² messages per key, the probability of
 /// a repeated nonce is 2⁻³³.
-pub(super) fn nonce() -> Option<Nonce> {
+pub(super) fn random_nonce() -> Option<Nonce> {
     let mut nonce = [0; NONCE_BYTES];
     SysRng.try_fill_bytes(&mut nonce).ok()?;
     Some(nonce)
@@ -105,7 +105,8 @@ mod tests {
 
     #[test]
     fn nonces_differ() {
-        let drawn: std::collections::HashSet<_> = (0..1000).map(|_| nonce().unwrap()).collect();
+        let drawn: std::collections::HashSet<_> =
+            (0..1000).map(|_| random_nonce().unwrap()).collect();
         assert_eq!(drawn.len(), 1000);
     }
 }

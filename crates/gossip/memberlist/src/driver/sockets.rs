@@ -12,9 +12,9 @@ const SOCKET_BUFFER_BYTES: usize = 2 << 20;
 /// Smallest requested size; below it the system's default is no worse.
 const SOCKET_BUFFER_BYTES_MIN: usize = 64 << 10;
 /// Backlog of the TCP listener. Large, because other protocols on the port may connect in bursts.
-const BACKLOG: u32 = 1024;
+const LISTEN_BACKLOG: u32 = 1024;
 /// Attempts to find a port that is free for both protocols.
-const PORT_ATTEMPTS: usize = 16;
+const BIND_ATTEMPTS: usize = 16;
 
 /// Binds both sockets to `addr`; with port 0, to any port that is free for both. An `inherited`
 /// listener at that address is used, and any other is closed.
@@ -34,7 +34,7 @@ pub(super) fn bind(
             .map_err(|source| StartError::Tcp { addr, source })?;
         match bind_udp(bound) {
             Ok(udp) => return Ok((udp, tcp)),
-            Err(_) if addr.port() == 0 && attempt < PORT_ATTEMPTS => attempt += 1,
+            Err(_) if addr.port() == 0 && attempt < BIND_ATTEMPTS => attempt += 1,
             Err(source) => {
                 return Err(StartError::Udp {
                     addr: bound,
@@ -47,12 +47,12 @@ pub(super) fn bind(
 
 /// Normalises a peer's address to the form used in the member table. An IPv6 socket reports IPv4
 /// peers as `::ffff:10.0.0.1`.
-pub(super) fn canonical(peer: SocketAddr) -> SocketAddr {
+pub(super) fn canonical_addr(peer: SocketAddr) -> SocketAddr {
     SocketAddr::new(peer.ip().to_canonical(), peer.port())
 }
 
 /// Destination of a datagram in the form that a socket bound to `bound` requires.
-pub(super) fn destination(bound: SocketAddr, to: SocketAddr) -> SocketAddr {
+pub(super) fn destination_for_socket(bound: SocketAddr, to: SocketAddr) -> SocketAddr {
     match (bound, to) {
         (SocketAddr::V6(_), SocketAddr::V4(to)) => {
             SocketAddr::new(to.ip().to_ipv6_mapped().into(), to.port())
@@ -74,19 +74,19 @@ fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
     // Allows a restart before the connections of the last run have timed out.
     socket.set_reuseaddr(true)?;
     socket.bind(addr)?;
-    socket.listen(BACKLOG)
+    socket.listen(LISTEN_BACKLOG)
 }
 
 fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = std::net::UdpSocket::bind(addr)?;
     socket.set_nonblocking(true)?;
     let buffers = socket2::SockRef::from(&socket);
-    ask_for_buffer(|bytes| buffers.set_recv_buffer_size(bytes));
-    ask_for_buffer(|bytes| buffers.set_send_buffer_size(bytes));
+    request_buffer_size(|bytes| buffers.set_recv_buffer_size(bytes));
+    request_buffer_size(|bytes| buffers.set_send_buffer_size(bytes));
     UdpSocket::from_std(socket)
 }
 
-fn ask_for_buffer(set: impl Fn(usize) -> io::Result<()>) {
+fn request_buffer_size(set: impl Fn(usize) -> io::Result<()>) {
     let mut bytes = SOCKET_BUFFER_BYTES;
     while bytes >= SOCKET_BUFFER_BYTES_MIN && set(bytes).is_err() {
         bytes /= 2;
@@ -113,7 +113,7 @@ mod tests {
             bind("127.0.0.1:0".parse().expect("an address"), None).expect("a free port");
         let bound = ours.local_addr().expect("bound");
         let to = peer.local_addr().expect("bound");
-        ours.send_to(b"ping", destination(bound, to))
+        ours.send_to(b"ping", destination_for_socket(bound, to))
             .await
             .expect("sent");
         let mut buffer = [0; 8];
@@ -121,6 +121,6 @@ mod tests {
         assert_eq!(from.port(), bound.port());
         peer.send_to(b"ack", from).await.expect("sent");
         let (length, from) = ours.recv_from(&mut buffer).await.expect("received");
-        assert_eq!((&buffer[..length], canonical(from)), (&b"ack"[..], to));
+        assert_eq!((&buffer[..length], canonical_addr(from)), (&b"ack"[..], to));
     }
 }

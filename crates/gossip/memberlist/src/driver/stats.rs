@@ -98,18 +98,18 @@ impl SharedStats {
     }
 
     /// Members reachable by TCP but not by UDP.
-    pub(super) fn udp_closed(&self) -> Arc<Vec<TcpOnlyMember>> {
+    pub(super) fn tcp_only_members(&self) -> Arc<Vec<TcpOnlyMember>> {
         let closed = self.udp_closed.lock();
         closed.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(super) fn publish_udp_closed(&self, closed: Vec<TcpOnlyMember>) {
+    pub(super) fn publish_tcp_only_members(&self, closed: Vec<TcpOnlyMember>) {
         let published = self.udp_closed.lock();
         *published.unwrap_or_else(PoisonError::into_inner) = Arc::new(closed);
     }
 
     /// Copies the node's statistics. Called after every iteration of the core's event loop.
-    pub(super) fn publish(&self, node: &Node, members: usize) {
+    pub(super) fn update_from_node(&self, node: &Node, members: usize) {
         self.update(|stats| {
             stats.node = *node.counters();
             stats.is_detached = node.is_detached();

@@ -26,11 +26,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
-use self::budget::{RECEIVED_KIB, Reservation, with_reservation};
-use self::limits::INBOUND_MAX;
+use self::budget::{RECEIVE_BUDGET_KIB, Reservation, with_reservation};
+use self::limits::INBOUND_CONNECTIONS_MAX;
 use self::reading::DecodeLimiter;
 use super::core::{CoreQueue, CoreTask};
-use super::security::{self, Security};
+use super::security::{self, SharedEnvelope};
 use super::stats::SharedStats;
 use super::{Config, Delegate};
 use crate::wire::message::{PushPull, StreamMessage};
@@ -44,7 +44,7 @@ pub use self::limits::{APP_CONNECTION_MARK, AppChannels, AppConnection, Connecti
 /// Maximum number of concurrent state exchanges initiated by peers.
 const INBOUND_EXCHANGES_MAX: usize = 32;
 /// Maximum number of outgoing connections.
-const OUTBOUND_MAX: usize = 64;
+const OUTBOUND_CONNECTIONS_MAX: usize = 64;
 
 /// State shared by all connections.
 pub(super) struct Streams {
@@ -52,7 +52,7 @@ pub(super) struct Streams {
     delegate: Arc<dyn Delegate>,
     core: CoreQueue,
     stats: Arc<SharedStats>,
-    pub(super) security: Arc<Security>,
+    pub(super) security: Arc<SharedEnvelope>,
     inbound: Arc<Semaphore>,
     inbound_exchanges: Semaphore,
     outbound: Semaphore,
@@ -92,7 +92,7 @@ enum ExchangeRole {
 impl ExchangeRole {
     /// Returns the peer's address if this node is the initiator, and the side of the stream that
     /// this node writes.
-    fn side(&self) -> (Option<SocketAddr>, StreamSide) {
+    fn peer_and_side(&self) -> (Option<SocketAddr>, StreamSide) {
         match self {
             Self::Initiator(to) => (Some(*to), StreamSide::Dialling),
             Self::Responder { .. } => (None, StreamSide::Accepting),
@@ -101,7 +101,7 @@ impl ExchangeRole {
 
     /// Returns how the request being replied to was encrypted; `StreamEncryption::None` for the
     /// initiator.
-    fn request_protection(&self) -> &StreamEncryption {
+    fn request_encryption(&self) -> &StreamEncryption {
         match self {
             Self::Initiator(_) => &StreamEncryption::None,
             Self::Responder { protection, .. } => protection,
@@ -115,7 +115,7 @@ impl Streams {
         delegate: Arc<dyn Delegate>,
         core: CoreQueue,
         stats: Arc<SharedStats>,
-        security: Arc<Security>,
+        security: Arc<SharedEnvelope>,
     ) -> Self {
         Self {
             config,
@@ -123,11 +123,11 @@ impl Streams {
             core,
             stats,
             security,
-            inbound: Arc::new(Semaphore::new(INBOUND_MAX)),
+            inbound: Arc::new(Semaphore::new(INBOUND_CONNECTIONS_MAX)),
             inbound_exchanges: Semaphore::new(INBOUND_EXCHANGES_MAX),
-            outbound: Semaphore::new(OUTBOUND_MAX),
+            outbound: Semaphore::new(OUTBOUND_CONNECTIONS_MAX),
             decode_limiter: DecodeLimiter::new(),
-            budget: Arc::new(Semaphore::new(RECEIVED_KIB)),
+            budget: Arc::new(Semaphore::new(RECEIVE_BUDGET_KIB)),
             connections_by_ip: Mutex::default(),
         }
     }
@@ -135,7 +135,7 @@ impl Streams {
     fn record_error(&self, peer: SocketAddr, error: &StreamError) {
         if !matches!(error, StreamError::Stopped) {
             self.stats.update(|stats| stats.streams_failed += 1);
-            self.stats.record_error(error.label(), peer, error);
+            self.stats.record_error(error.counter_name(), peer, error);
         }
     }
 
@@ -174,7 +174,7 @@ impl Streams {
         let (cluster, compress) = (self.config.cluster_name.clone(), self.config.compression);
         move |message, side| {
             let message = encode_stream(message, &cluster, compress);
-            envelope.seal_stream(message, side, security::nonce)
+            envelope.seal_stream(message, side, security::random_nonce)
         }
     }
 
@@ -192,19 +192,19 @@ impl Streams {
         {
             return Ok(brief);
         }
-        let (peer, side) = role.side();
+        let (peer, side) = role.peer_and_side();
         let own_state = move |core: &mut CoreTask, _| {
             let peer = peer.and_then(|addr| core.node.last_member_at(addr));
             let table = match is_fetch {
-                true => core.node.table_for_copy(),
-                false => core.node.push_pull(join),
+                true => core.node.push_pull_for_detached_peer(),
+                false => core.node.local_push_pull_state(join),
             };
             (table, peer, core.node.is_detached())
         };
         let (mut ours, peer, is_detached) = self.core.call(own_state).await?;
         let (delegate, encode) = (
             self.delegate.clone(),
-            self.encoder(role.request_protection()),
+            self.encoder(role.request_encryption()),
         );
         let sealed = tokio::task::spawn_blocking(move || {
             ours.user_state = match role {
@@ -225,7 +225,7 @@ impl Streams {
         &self,
         role: &ExchangeRole,
     ) -> Result<Option<Vec<u8>>, StreamError> {
-        let (peer, side) = role.side();
+        let (peer, side) = role.peer_and_side();
         let digest = move |core: &mut CoreTask, _| {
             let peer = peer.and_then(|addr| core.node.member_at(addr));
             (core.node.table_digest(), peer)
@@ -237,9 +237,9 @@ impl Streams {
         };
         let (delegate, encode) = (
             self.delegate.clone(),
-            self.encoder(role.request_protection()),
+            self.encoder(role.request_encryption()),
         );
-        let encode_secret = match role.request_protection() {
+        let encode_secret = match role.request_encryption() {
             StreamEncryption::Key(key) => {
                 Some(self.encoder_with(self.security.envelope().with_only_key(key.clone())))
             }
@@ -247,7 +247,7 @@ impl Streams {
         };
         let sealed = tokio::task::spawn_blocking(move || {
             if let (Some(theirs), Some(encode)) = (&theirs, encode_secret)
-                && let Some(user_state) = delegate.secret_reply(theirs)
+                && let Some(user_state) = delegate.reply_to_encrypted_query(theirs)
             {
                 let ours = PushPull {
                     user_state,
@@ -273,7 +273,7 @@ impl Streams {
         Ok(sealed.await.map_err(|_| StreamError::Stopped)??)
     }
 
-    async fn merge(
+    async fn merge_remote_state(
         &self,
         mut remote: PushPull,
         join: bool,

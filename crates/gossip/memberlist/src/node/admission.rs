@@ -30,15 +30,15 @@ use crate::wire::message::{
 
 /// How long messages from a node of another cluster are dropped. Covers that node's suspicion
 /// timeout for this one, plus the time for which it gossips to dead members.
-const OUTSIDER_TTL: Duration = Duration::from_secs(60);
+const FOREIGN_NODE_TTL: Duration = Duration::from_secs(60);
 /// Minimum interval between exchanges with members that do not know this node. Behind NAT, no
 /// member does.
-const INTRODUCTION_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const SELF_INTRODUCTION_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// The peer of a state exchange belongs to another cluster. Its state must not be merged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("it belongs to another cluster of the same name")]
-pub struct OtherCluster {
+pub struct OtherClusterError {
     /// Reply that tells the peer the local identity and no other member. Without one the connection
     /// is closed.
     pub reply: Option<PushPull>,
@@ -55,11 +55,15 @@ fn address_of(row: &PushNode) -> SocketAddr {
 
 impl Node {
     /// Checks that an incoming state exchange comes from this cluster. Call it before
-    /// [`Node::push_pull`] and [`Node::merge`].
+    /// [`Node::local_push_pull_state`] and [`Node::merge`].
     ///
     /// # Errors
     /// The peer belongs to another cluster.
-    pub fn admit_request(&mut self, now: Instant, table: &PushPull) -> Result<(), OtherCluster> {
+    pub fn admit_request(
+        &mut self,
+        now: Instant,
+        table: &PushPull,
+    ) -> Result<(), OtherClusterError> {
         // A node that supports cluster identities lists itself first in its table.
         let (Some(own), Some(sender)) = (self.identity.own, table.nodes.first()) else {
             return Ok(());
@@ -68,11 +72,11 @@ impl Node {
         let has_one_side_none = own.cluster.is_none() || clusters.is_empty();
         if has_one_side_none && !table.join && !self.looks_like_own_cluster(now, own, sender, table)
         {
-            self.add_outsiders(now, live_rows(table).map(address_of));
-            return Err(OtherCluster { reply: None });
+            self.add_foreign_nodes(now, live_rows(table).map(address_of));
+            return Err(OtherClusterError { reply: None });
         }
         if table.join
-            && let Some(theirs) = self.membership_in(&sender.meta)
+            && let Some(theirs) = self.decode_membership(&sender.meta)
         {
             self.rejoin_larger_cluster(now, theirs, live_rows(table).count());
         }
@@ -89,7 +93,7 @@ impl Node {
         now: Instant,
         from: SocketAddr,
         table: &PushPull,
-    ) -> Result<(), OtherCluster> {
+    ) -> Result<(), OtherClusterError> {
         let (Some(_), Some(sender)) = (self.identity.own, table.nodes.first()) else {
             return Ok(());
         };
@@ -105,24 +109,24 @@ impl Node {
         sender: &PushNode,
         table: &PushPull,
         clusters: &[ClusterId],
-    ) -> Result<(), OtherCluster> {
+    ) -> Result<(), OtherClusterError> {
         match (self.cluster(), clusters.first()) {
             (None, Some(theirs)) => self.set_cluster(*theirs),
             (Some(ours), Some(_)) if !clusters.contains(&ours) => {
-                self.add_outsiders(now, live_rows(table).map(address_of));
+                self.add_foreign_nodes(now, live_rows(table).map(address_of));
                 // Do not reply to a peer without support for identities, which would merge the
                 // reply.
-                if self.membership_in(&sender.meta).is_none() {
-                    return Err(OtherCluster { reply: None });
+                if self.decode_membership(&sender.meta).is_none() {
+                    return Err(OtherClusterError { reply: None });
                 }
                 self.evict(now, &sender.name, address_of(sender));
                 let own = self.table.find(&self.config.name);
                 let reply = own.map(|entry| PushPull {
                     join: table.join,
-                    nodes: vec![entry.push_node()],
+                    nodes: vec![entry.to_push_node()],
                     ..PushPull::default()
                 });
-                return Err(OtherCluster { reply });
+                return Err(OtherClusterError { reply });
             }
             _ => {}
         }
@@ -136,7 +140,8 @@ impl Node {
     /// support identities list more than one.
     fn clusters_in(&self, table: &PushPull) -> Vec<ClusterId> {
         let mut counts = BTreeMap::<ClusterId, usize>::new();
-        for cluster in live_rows(table).filter_map(|row| self.membership_in(&row.meta)?.cluster) {
+        for cluster in live_rows(table).filter_map(|row| self.decode_membership(&row.meta)?.cluster)
+        {
             *counts.entry(cluster).or_default() += 1;
         }
         let mut clusters: Vec<ClusterId> = counts.keys().copied().collect();
@@ -152,7 +157,7 @@ impl Node {
         sender: &PushNode,
         table: &PushPull,
     ) -> bool {
-        let seeds_of = |meta: &[u8]| self.membership_in(meta).map(|theirs| theirs.seeds);
+        let seeds_of = |meta: &[u8]| self.decode_membership(meta).map(|theirs| theirs.seeds);
         let is_common_member = |row: &PushNode| match self.table.find(&row.name) {
             _ if row.name == self.config.name => false,
             Some(entry) => match (seeds_of(&entry.meta), seeds_of(&row.meta)) {
@@ -170,7 +175,7 @@ impl Node {
             seeds => own.seeds != 0 && seeds == Some(own.seeds),
         };
         live_rows(table).any(is_common_member)
-            || !self.is_outsider(now, address_of(sender))
+            || !self.is_foreign_node(now, address_of(sender))
                 && (seeds_of(&sender.meta).is_none()
                     || own.cluster.is_none() && table.nodes.iter().any(has_own_settings))
     }
@@ -184,7 +189,7 @@ impl Node {
         let theirs = self
             .identity
             .own
-            .and_then(|_| self.membership_in(&alive.meta));
+            .and_then(|_| self.decode_membership(&alive.meta));
         let Some(Membership {
             cluster: Some(cluster),
             seeds,
@@ -206,7 +211,7 @@ impl Node {
             return false;
         }
         // A member whose seeds have changed may have moved to another cluster.
-        let before = existing.and_then(|entry| self.membership_in(&entry.meta));
+        let before = existing.and_then(|entry| self.decode_membership(&entry.meta));
         let has_stayed = before.is_some_and(|before| before.seeds == seeds);
         if has_stayed {
             self.set_cluster(cluster);
@@ -244,14 +249,14 @@ impl Node {
             .filter(|entry| entry.addr() == address);
         if let Some(entry) = entry.filter(|_| name != self.config.name) {
             let leave = FailureReport::leave(name, entry.incarnation);
-            self.add_outsiders(now, [address]);
+            self.add_foreign_nodes(now, [address]);
             self.handle_dead(now, leave, ReportSource::Local);
         }
     }
 
     /// Marks these addresses as belonging to another cluster. Their messages are dropped for a
     /// minute, unless a member has or gets the same address.
-    pub(super) fn add_outsiders(
+    pub(super) fn add_foreign_nodes(
         &mut self,
         now: Instant,
         addresses: impl IntoIterator<Item = SocketAddr>,
@@ -259,10 +264,10 @@ impl Node {
         let outsiders = &mut self.identity.outsiders;
         let room = self.config.members_max.saturating_sub(outsiders.len());
         let addresses = addresses.into_iter().take(room);
-        outsiders.extend(addresses.map(|address| (address, now + OUTSIDER_TTL)));
+        outsiders.extend(addresses.map(|address| (address, now + FOREIGN_NODE_TTL)));
     }
 
-    pub(super) fn is_outsider(&self, now: Instant, address: SocketAddr) -> bool {
+    pub(super) fn is_foreign_node(&self, now: Instant, address: SocketAddr) -> bool {
         let until = self.identity.outsiders.get(&address);
         until.is_some_and(|until| now < *until) && self.member_at(address).is_none()
     }
@@ -277,7 +282,7 @@ impl Node {
 
     /// Responds to a node of another cluster in a way that makes it remove this node from its
     /// table.
-    pub(super) fn respond_to_outsider(&mut self, from: SocketAddr, message: &MessageRef<'_>) {
+    pub(super) fn respond_to_foreign_node(&mut self, from: SocketAddr, message: &MessageRef<'_>) {
         let us = self.config.name.as_str();
         match message {
             // Use a wrong sequence number so that the probe fails.
@@ -311,7 +316,7 @@ impl Node {
             .cluster
             .is_some_and(|ours| ours.0.get() == u64::from_be_bytes(theirs));
         let last = &mut self.identity.last_introduction;
-        if !is_ours && last.is_none_or(|at| now >= at + INTRODUCTION_INTERVAL_MIN) {
+        if !is_ours && last.is_none_or(|at| now >= at + SELF_INTRODUCTION_INTERVAL_MIN) {
             *last = Some(now);
             let join = self.rejoin.seeds.contains_key(&to);
             self.requests.push_back(StreamRequest::PushPull {

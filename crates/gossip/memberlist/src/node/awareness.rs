@@ -16,7 +16,7 @@ impl Awareness {
         Self { score: 0, max }
     }
 
-    pub(super) fn apply(&mut self, delta: i32) {
+    pub(super) fn apply_delta(&mut self, delta: i32) {
         self.score = self.score.saturating_add_signed(delta).min(self.max - 1);
     }
 
@@ -40,7 +40,7 @@ mod tests {
         let scores: Vec<u32> = [0, -1, -10, 1, -1, 10, -1]
             .into_iter()
             .map(|delta| {
-                awareness.apply(delta);
+                awareness.apply_delta(delta);
                 awareness.score()
             })
             .collect();

@@ -269,7 +269,7 @@ impl Node {
         if let Some(entry) = self.table.find_mut(&name) {
             let moved = Alive {
                 addr: RawIp::from(advertise),
-                ..entry.alive()
+                ..entry.to_alive_message()
             };
             entry.update(&moved);
         }
@@ -287,7 +287,7 @@ impl Node {
         let name = self.config.name.clone();
         if let Some(entry) = self.table.find_mut(&name) {
             entry.incarnation = left_at + 1;
-            let member = entry.member();
+            let member = entry.to_member();
             self.events.push_back(Event::Updated(member));
         }
         if !self.is_detached {
@@ -301,9 +301,9 @@ impl Node {
         let Some(entry) = self.table.find(name) else {
             return;
         };
-        let alive = self.encode(&Message::Alive(entry.alive()));
+        let alive = self.encode(&Message::Alive(entry.to_alive_message()));
         let leave_message = self.encode(&Message::Dead(FailureReport::leave(name, left_at)));
-        for target in self.sample_live(MOVE_TARGETS_MAX) {
+        for target in self.sample_live_members(MOVE_TARGETS_MAX) {
             self.send(
                 target.to,
                 &[leave_message.clone(), alive.clone()],

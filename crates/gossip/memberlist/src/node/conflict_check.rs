@@ -33,10 +33,10 @@ const CHECKS_PER_TABLE_MAX: usize = 16;
 /// Maximum number of accused members whose response is pending.
 const PENDING_CHECKS_MAX: usize = 64;
 
-/// Long-dead members that must return with a newer incarnation within [`REJOIN_WINDOW`] before the
-/// others are accepted without one.
-const REJOINS_MIN: usize = 3;
-const REJOIN_WINDOW: Duration = Duration::from_secs(10);
+/// Long-dead members that must return with a newer incarnation within [`MASS_REJOIN_WINDOW`] before
+/// the others are accepted without one.
+const MASS_REJOIN_THRESHOLD: usize = 3;
+const MASS_REJOIN_WINDOW: Duration = Duration::from_secs(10);
 
 /// A row that contradicts the local table.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl ConflictChecks {
     /// Records that a long-dead member has returned with a newer incarnation.
     pub(super) fn record_rejoin(&mut self, now: Instant) {
         self.rejoins.push_back(now);
-        if self.rejoins.len() > REJOINS_MIN {
+        if self.rejoins.len() > MASS_REJOIN_THRESHOLD {
             self.rejoins.pop_front();
         }
     }
@@ -90,8 +90,8 @@ impl ConflictChecks {
 
     fn is_mass_rejoin(&self, now: Instant) -> bool {
         let first = self.rejoins.front();
-        self.rejoins.len() >= REJOINS_MIN
-            && first.is_some_and(|at| now.saturating_duration_since(*at) < REJOIN_WINDOW)
+        self.rejoins.len() >= MASS_REJOIN_THRESHOLD
+            && first.is_some_and(|at| now.saturating_duration_since(*at) < MASS_REJOIN_WINDOW)
     }
 }
 

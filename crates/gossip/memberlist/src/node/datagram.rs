@@ -10,14 +10,14 @@ use crate::wire::encode_message;
 use crate::wire::message::{FailureReport, Message};
 
 /// Header of a compound message: type and count.
-pub(super) const COMPOUND_BYTES: usize = 2;
+pub(super) const COMPOUND_HEADER_BYTES: usize = 2;
 /// Overhead of a part of a compound message.
-pub(super) const PART_BYTES: usize = 2;
+pub(super) const PART_OVERHEAD_BYTES: usize = 2;
 /// Type byte of a user message.
 pub(super) const USER_TYPE_BYTES: usize = 1;
 
 /// Protocol version from which a node verifies a checksum in front of a datagram.
-const CRC_VERSION: u8 = 5;
+const CRC_PROTOCOL_VERSION_MIN: u8 = 5;
 
 /// Destination of a datagram, and the features that the receiver supports.
 #[derive(Debug, Clone, Copy)]
@@ -30,10 +30,10 @@ pub(super) struct GossipTarget {
 }
 
 impl Node {
-    pub(super) fn target(&self, entry: &MemberEntry) -> GossipTarget {
+    pub(super) fn gossip_target(&self, entry: &MemberEntry) -> GossipTarget {
         GossipTarget {
             to: entry.addr(),
-            crc: entry.versions.protocol_max() >= CRC_VERSION,
+            crc: entry.versions.protocol_max() >= CRC_PROTOCOL_VERSION_MIN,
             supports_lazy_push: self.supports_lazy_push(entry),
         }
     }

@@ -20,7 +20,7 @@ use super::{Event, Member, Node, StreamRequest};
 use crate::wire::message::{Alive, FailureReport, Message, NodeState, PushNode, socket_addr};
 
 /// Members that receive the leave message directly. The others receive it by gossip.
-const TARGETS_MAX: usize = 1024;
+const LEAVE_RECIPIENTS_MAX: usize = 1024;
 
 impl Node {
     /// Whether this node is detached.
@@ -45,7 +45,7 @@ impl Node {
         for entry in self.table.iter() {
             self.udp_paths.clear(&entry.name);
         }
-        self.send_detachment(self.incarnation);
+        self.send_detach_leave(self.incarnation);
     }
 
     /// Makes a detached node a member again.
@@ -61,14 +61,14 @@ impl Node {
         self.arm_periodic_timers(now);
         self.postpone_cluster_id_creation(now);
         // Exchange states with one member, since the cluster lacks this node's application state.
-        let partner = self.sample_live(1).into_iter();
+        let partner = self.sample_live_members(1).into_iter();
         self.requests
             .extend(partner.map(|target| StreamRequest::join(target.to)));
     }
 
     /// Applies the member table fetched from a peer. Returns the digest of that table as the peer
     /// computes it.
-    pub fn copy_table(&mut self, now: Instant, rows: Vec<PushNode>) -> u64 {
+    pub fn apply_fetched_table(&mut self, now: Instant, rows: Vec<PushNode>) -> u64 {
         self.advance_clock(now);
         let live = rows
             .iter()
@@ -96,7 +96,7 @@ impl Node {
         let Some(own) = self.table.find(&self.config.name) else {
             return;
         };
-        let own = MemberEntry::new(own.alive(), now);
+        let own = MemberEntry::new(own.to_alive_message(), now);
         let own_address = own.addr();
         let old = std::mem::take(&mut self.table);
         self.table.insert(own, &mut self.rng);
@@ -120,9 +120,9 @@ impl Node {
                 continue;
             }
             match old.find(&entry.name).filter(|known| known.is_live()) {
-                None => self.events.push_back(Event::Joined(entry.member())),
+                None => self.events.push_back(Event::Joined(entry.to_member())),
                 Some(known) if known.hash == entry.hash => {}
-                Some(_) => self.events.push_back(Event::Updated(entry.member())),
+                Some(_) => self.events.push_back(Event::Updated(entry.to_member())),
             }
             self.rejoin.remove(&entry.name);
             self.table.insert(entry, &mut self.rng);
@@ -132,15 +132,15 @@ impl Node {
                 continue;
             }
             if !entry.is_live() {
-                self.forget(entry);
+                self.handle_reaped_member(entry);
                 continue;
             }
             // Report a member that has been reaped in the meantime as left, not dead, to avoid a
             // false alarm.
             let state = *departures.get(&entry.name).unwrap_or(&NodeState::Left);
             self.rejoin
-                .remember_loss(&entry.name, entry.addr(), state, now);
-            let member = entry.member();
+                .remember_lost_member(&entry.name, entry.addr(), state, now);
+            let member = entry.to_member();
             self.events
                 .push_back(Event::Left(Member { state, ..member }));
         }
@@ -148,7 +148,7 @@ impl Node {
         self.rejoin.expire(now);
         self.members_version += 1;
         if let Some(incarnation) = listed_at {
-            self.send_detachment(incarnation);
+            self.send_detach_leave(incarnation);
         }
     }
 
@@ -156,14 +156,15 @@ impl Node {
     pub(super) fn remember_unknown_node(&mut self, now: Instant, row: &PushNode, state: NodeState) {
         if self.table.find(&row.name).is_none() && !self.is_banned(&row.meta) {
             let address = socket_addr(row.addr, row.port);
-            self.rejoin.remember_loss(&row.name, address, state, now);
+            self.rejoin
+                .remember_lost_member(&row.name, address, state, now);
         }
     }
 
     /// Sends this node's leave message, with a higher incarnation than `listed`. An alive message
     /// precedes it in the datagram, because a member that has declared this node dead would ignore
     /// the leave and keep retrying the node for days.
-    fn send_detachment(&mut self, listed: u32) {
+    fn send_detach_leave(&mut self, listed: u32) {
         // A leave message at the highest incarnation could never be refuted.
         self.incarnation = self.incarnation.max(listed).min(u32::MAX - 2) + 1;
         let Some(own) = self.table.find_mut(&self.config.name) else {
@@ -171,10 +172,10 @@ impl Node {
         };
         own.incarnation = self.incarnation;
         self.members_version += 1;
-        let alive = Message::Alive(own.alive());
+        let alive = Message::Alive(own.to_alive_message());
         let leave = Message::Dead(FailureReport::leave(&self.config.name, self.incarnation));
         let parts = [self.encode(&alive), self.encode(&leave)];
-        for target in self.sample_live(TARGETS_MAX) {
+        for target in self.sample_live_members(LEAVE_RECIPIENTS_MAX) {
             self.send(target.to, &parts, target.crc);
         }
     }

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::datagram::{COMPOUND_BYTES, GossipTarget, PART_BYTES, USER_TYPE_BYTES};
+use super::datagram::{COMPOUND_HEADER_BYTES, GossipTarget, PART_OVERHEAD_BYTES, USER_TYPE_BYTES};
 use super::queue::{Priority, transmit_limit};
 use super::table::MemberEntry;
-use super::{Node, STREAM_USER_BYTES_MAX, StreamRequest, UserKey, lazy_push};
+use super::{Node, STREAM_USER_BYTES_MAX, StreamRequest, UserBroadcastKey, lazy_push};
 use crate::wire::limits::COMPOUND_PARTS_MAX;
 use crate::wire::message::{Message, MessageRef, NodeState};
 
@@ -25,7 +25,7 @@ const STREAM_BROADCAST_TARGETS: usize = 3;
 const USER_QUEUE_BYTES_MAX: usize = 8 << 20;
 
 /// Limit on broadcasts waiting to be sent at once. Those beyond it wait for their gossip round.
-pub(super) const EAGER_MAX: usize = 1024;
+pub(super) const EAGER_BROADCASTS_MAX: usize = 1024;
 
 /// Traffic counts as low while less than 1/n of the gossip interval's byte budget is used.
 /// Immediate broadcasts then go to twice as many members.
@@ -54,13 +54,14 @@ impl Node {
         if payload.is_empty() || self.is_detached {
             return;
         }
-        let key = self.user_key(key);
+        let key = self.user_broadcast_key(key);
         // A receiver that has missed the queued full message could not apply the short form.
         let (payload, lazy_push_only) = match &priority.brief {
             Some(brief) if !self.user.is_for_all_members(&key) => (brief.clone(), true),
             _ => (payload, false),
         };
-        let datagram_bytes = COMPOUND_BYTES + PART_BYTES + USER_TYPE_BYTES + payload.len();
+        let datagram_bytes =
+            COMPOUND_HEADER_BYTES + PART_OVERHEAD_BYTES + USER_TYPE_BYTES + payload.len();
         if datagram_bytes > self.packet_budget {
             // This message does not enter the queue, but still replaces the older one there.
             self.user.remove(&key);
@@ -84,19 +85,19 @@ impl Node {
         }
         self.truncate_eager();
         self.user
-            .push_fair(key, encoded, message_id, lazy_push_only, priority);
+            .push_round_robin(key, encoded, message_id, lazy_push_only, priority);
         self.wake_gossip();
         self.truncate_user_queue();
     }
 
     /// Returns the queue key for a broadcast. An unnamed broadcast gets a unique number, so that it
     /// replaces no other.
-    fn user_key(&mut self, name: Option<String>) -> UserKey {
+    fn user_broadcast_key(&mut self, name: Option<String>) -> UserBroadcastKey {
         if let Some(name) = name {
-            return UserKey::Named(name);
+            return UserBroadcastKey::Named(name);
         }
         self.user_unnamed += 1;
-        UserKey::Unnamed(self.user_unnamed)
+        UserBroadcastKey::Unnamed(self.user_unnamed)
     }
 
     /// Drops the broadcasts with the most transmits until the queue is within its limits.
@@ -105,13 +106,13 @@ impl Node {
             || self.user.bytes() > USER_QUEUE_BYTES_MAX
         {
             self.counters.broadcasts_overflowed += 1;
-            self.user.drop_last(|_| true);
+            self.user.drop_most_transmitted(|_| true);
         }
     }
 
     /// Drops eager broadcasts beyond the limit. They are still sent with the next gossip round.
     pub(super) fn truncate_eager(&mut self) {
-        self.eager.truncate(EAGER_MAX);
+        self.eager.truncate(EAGER_BROADCASTS_MAX);
         self.eager_urgent = self.eager_urgent.min(self.eager.len());
     }
 
@@ -121,7 +122,7 @@ impl Node {
             return;
         }
         self.counters.broadcasts_by_stream += 1;
-        for target in self.sample_live(STREAM_BROADCAST_TARGETS) {
+        for target in self.sample_live_members(STREAM_BROADCAST_TARGETS) {
             if target.supports_lazy_push || !lazy_push_only {
                 self.requests.push_back(StreamRequest::User {
                     to: target.to,
@@ -147,14 +148,14 @@ impl Node {
         if !self.has_broadcasts() {
             return false;
         }
-        let targets = self.sample_for_round(now);
+        let targets = self.sample_gossip_targets(now);
         if targets.is_empty() {
             return false;
         }
         // Members with lazy push request the contents that they lack. The others need them all.
         if targets.iter().any(|target| !target.supports_lazy_push) {
             for _ in 0..self.config.gossip_messages {
-                self.add_broadcasts(self.packet_budget - COMPOUND_BYTES);
+                self.add_broadcasts(self.packet_budget - COMPOUND_HEADER_BYTES);
                 if self.packet.is_empty() {
                     break;
                 }
@@ -168,14 +169,17 @@ impl Node {
     }
 
     /// Random receivers for a gossip round.
-    fn sample_for_round(&mut self, now: Instant) -> Vec<GossipTarget> {
+    fn sample_gossip_targets(&mut self, now: Instant) -> Vec<GossipTarget> {
         let keep = self.config.gossip_to_the_dead;
         let us = &self.config.name;
         let count = self.config.gossip_nodes;
         let sample = self.table.sample(&mut self.rng, count, |entry| {
             receives_gossip(entry, now, keep) && entry.name != *us
         });
-        sample.into_iter().map(|entry| self.target(entry)).collect()
+        sample
+            .into_iter()
+            .map(|entry| self.gossip_target(entry))
+            .collect()
     }
 
     /// Sends broadcasts that should not wait for the gossip round, within the byte budget of this
@@ -186,7 +190,7 @@ impl Node {
         }
         let budget = self.config.eager_bytes_per_interval;
         // Enough members for the larger fanout below.
-        let sample = self.sample_live(2 * self.config.gossip_nodes);
+        let sample = self.sample_live_members(2 * self.config.gossip_nodes);
         // The loop leaves no broadcast waiting, urgent or not.
         self.eager_urgent = 0;
         while let Some(first) = self.eager.pop_front() {
@@ -216,10 +220,10 @@ impl Node {
     /// Fills the packet with `first` and the waiting broadcasts that follow it, while they fit and
     /// have the same receivers. Returns the size of the datagram in bytes.
     fn pack_eager(&mut self, first: &EagerBroadcast) -> usize {
-        let mut size = COMPOUND_BYTES + PART_BYTES + first.encoded.len();
+        let mut size = COMPOUND_HEADER_BYTES + PART_OVERHEAD_BYTES + first.encoded.len();
         self.packet.push(&first.encoded);
         while let Some(next) = self.eager.front() {
-            let size_with_next = size + PART_BYTES + next.encoded.len();
+            let size_with_next = size + PART_OVERHEAD_BYTES + next.encoded.len();
             if next.lazy_push_only != first.lazy_push_only || size_with_next > self.packet_budget {
                 break;
             }
@@ -234,19 +238,22 @@ impl Node {
     }
 
     /// Returns up to `count` random live members other than this node.
-    pub(super) fn sample_live(&mut self, count: usize) -> Vec<GossipTarget> {
+    pub(super) fn sample_live_members(&mut self, count: usize) -> Vec<GossipTarget> {
         let us = &self.config.name;
         let sample = self.table.sample(&mut self.rng, count, |entry| {
             entry.is_live() && entry.name != *us
         });
-        sample.into_iter().map(|entry| self.target(entry)).collect()
+        sample
+            .into_iter()
+            .map(|entry| self.gossip_target(entry))
+            .collect()
     }
 
     /// Adds broadcasts of up to `free` bytes to the packet, those of the protocol first.
     fn add_broadcasts(&mut self, free: usize) {
         let mut free = self.add_protocol_broadcasts(free);
         let count = COMPOUND_PARTS_MAX - self.packet.len();
-        for (part, lazy_push_only) in self.user.take(&mut free, PART_BYTES, count) {
+        for (part, lazy_push_only) in self.user.take(&mut free, PART_OVERHEAD_BYTES, count) {
             // Some receivers of this packet do not support lazy push.
             if !lazy_push_only {
                 self.packet.push(part);
@@ -257,7 +264,7 @@ impl Node {
     /// Adds only broadcasts of the protocol. Returns how many of the `free` bytes are left.
     pub(super) fn add_protocol_broadcasts(&mut self, mut free: usize) -> usize {
         let count = COMPOUND_PARTS_MAX - self.packet.len();
-        for (part, _) in self.membership.take(&mut free, PART_BYTES, count) {
+        for (part, _) in self.membership.take(&mut free, PART_OVERHEAD_BYTES, count) {
             self.packet.push(part);
         }
         free
@@ -270,7 +277,7 @@ impl Node {
         // A member without lazy push is only occasionally among the receivers of a round, so it
         // needs the full number of transmits.
         let user_limit = if self.all_support_lazy_push() {
-            self.advertise_limit(limit)
+            self.advertise_round_limit(limit)
         } else {
             limit
         };
@@ -279,8 +286,8 @@ impl Node {
 
     /// Sends a message and fills the rest of its datagram with broadcasts.
     pub(super) fn send_with_gossip(&mut self, to: SocketAddr, message: &MessageRef<'_>) {
-        self.packet.encode(message, &self.config.cluster_name);
-        let used = self.packet.bytes() + COMPOUND_BYTES;
+        self.packet.push_message(message, &self.config.cluster_name);
+        let used = self.packet.size_bytes() + COMPOUND_HEADER_BYTES;
         let free = self.packet_budget.saturating_sub(used);
         if self.all_support_lazy_push() {
             // Piggyback only membership messages. Gossip rounds advertise the IDs of application

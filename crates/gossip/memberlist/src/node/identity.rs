@@ -29,16 +29,16 @@ use crate::wire::message::{Alive, FailureReport, Message, NodeState};
 const CLUSTER_ID_CREATION_DELAY: Duration = Duration::from_secs(2);
 /// How long after startup a node waits for missing seeds before it generates a cluster identity
 /// without them.
-const FORMATION_TIME: Duration = Duration::from_secs(600);
+const CLUSTER_FORMATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for the application to drop the data of the old cluster before this node joins the new one.
-const MOVE_DELAY: Duration = Duration::from_millis(300);
+const CLUSTER_SWITCH_DELAY: Duration = Duration::from_millis(300);
 
 /// The local node's cluster identity, and the nodes that it rejects.
 #[derive(Debug, Default)]
-pub(super) struct Identity {
+pub(super) struct ClusterIdentityState {
     /// This node's membership; `None` if cluster identities are disabled.
     pub(super) own: Option<Membership>,
-    /// End of [`FORMATION_TIME`]; `None` after a start with a stored identity.
+    /// End of [`CLUSTER_FORMATION_TIMEOUT`]; `None` after a start with a stored identity.
     pub(super) forming_until: Option<Instant>,
     /// Addresses in other clusters, with the time until which their messages are dropped.
     pub(super) outsiders: BTreeMap<SocketAddr, Instant>,
@@ -54,17 +54,20 @@ impl Node {
         self.identity.own?.cluster
     }
 
-    pub(super) fn membership_in(&self, meta: &[u8]) -> Option<Membership> {
+    pub(super) fn decode_membership(&self, meta: &[u8]) -> Option<Membership> {
         (self.config.membership?.read)(meta)
     }
 
-    pub(super) fn start_identity(&mut self, now: Instant) {
-        self.identity.own = self.membership_in(&self.config.meta);
-        self.identity.forming_until = self.cluster().is_none().then(|| now + FORMATION_TIME);
+    pub(super) fn init_cluster_identity(&mut self, now: Instant) {
+        self.identity.own = self.decode_membership(&self.config.meta);
+        self.identity.forming_until = self
+            .cluster()
+            .is_none()
+            .then(|| now + CLUSTER_FORMATION_TIMEOUT);
         self.postpone_cluster_id_creation(now);
     }
 
-    pub(super) fn is_forming(&self, now: Instant) -> bool {
+    pub(super) fn is_cluster_forming(&self, now: Instant) -> bool {
         self.identity.forming_until.is_some_and(|until| now < until)
     }
 
@@ -79,7 +82,7 @@ impl Node {
     /// later.
     pub(super) fn try_create_cluster_id(&mut self, now: Instant) {
         let peers = self.live_peers_len();
-        let is_complete = if self.is_forming(now) {
+        let is_complete = if self.is_cluster_forming(now) {
             peers > 0 && self.has_all_seeds()
         } else {
             peers > 0 || self.has_all_seeds()
@@ -92,7 +95,7 @@ impl Node {
         let precedes = |entry: &MemberEntry| {
             entry.is_live()
                 && entry.name < self.config.name
-                && self.membership_in(&entry.meta).is_some()
+                && self.decode_membership(&entry.meta).is_some()
         };
         if is_complete && !self.table.iter().any(precedes) && has_majority() {
             let cluster = ClusterId(self.rng.random());
@@ -116,7 +119,7 @@ impl Node {
         self.config.meta = (codec.write)(&self.config.meta, *own);
         entry.update(&Alive {
             meta: self.config.meta.clone(),
-            ..entry.alive()
+            ..entry.to_alive_message()
         });
         self.incarnation = self.incarnation.saturating_add(1);
         self.members_version += 1;
@@ -128,20 +131,20 @@ impl Node {
     pub(super) fn move_to_cluster(&mut self, now: Instant, cluster: ClusterId) {
         let leave = FailureReport::leave(&self.config.name, self.incarnation);
         let leave = [self.encode(&Message::Dead(leave))];
-        for target in self.sample_live(LEAVE_TARGETS_MAX) {
+        for target in self.sample_live_members(LEAVE_TARGETS_MAX) {
             self.send(target.to, &leave, target.crc);
         }
         for entry in std::mem::take(&mut self.table).iter() {
             if entry.name == self.config.name {
-                let own = MemberEntry::new(entry.alive(), now);
+                let own = MemberEntry::new(entry.to_alive_message(), now);
                 self.table.insert(own, &mut self.rng);
             } else if entry.is_live() {
-                self.add_outsiders(now, [entry.addr()]);
+                self.add_foreign_nodes(now, [entry.addr()]);
                 self.udp_paths.clear(&entry.name);
                 self.cancel_suspicion(&entry.name);
                 self.events.push_back(Event::Left(Member {
                     state: NodeState::Left,
-                    ..entry.member()
+                    ..entry.to_member()
                 }));
             }
         }
@@ -150,6 +153,7 @@ impl Node {
         self.rejoin.forget_cluster();
         self.drop_broadcasts();
         self.set_cluster(cluster);
-        self.timers.arm(Timer::JoinSeeds, now + MOVE_DELAY);
+        self.timers
+            .arm(Timer::JoinSeeds, now + CLUSTER_SWITCH_DELAY);
     }
 }

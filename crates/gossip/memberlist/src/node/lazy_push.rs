@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::datagram::{COMPOUND_BYTES, GossipTarget, PART_BYTES, USER_TYPE_BYTES};
+use super::datagram::{COMPOUND_HEADER_BYTES, GossipTarget, PART_OVERHEAD_BYTES, USER_TYPE_BYTES};
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Event, Node, StreamRequest};
@@ -35,7 +35,7 @@ use crate::wire::message::Message;
 
 /// First byte of *IHAVE* and *IWANT*. No JSON begins with it, and no message of Serf, which numbers
 /// its types from 0.
-const MAGIC: u8 = 0xd2;
+const LAZY_PUSH_MAGIC: u8 = 0xd2;
 const IHAVE: u8 = b'H';
 const IWANT: u8 = b'W';
 const HEADER_BYTES: usize = 2;
@@ -51,23 +51,23 @@ const IDS_PER_ROUND_MAX: usize = 2048;
 
 /// Minimum time for which a message is remembered as seen; the maximum is twice that. Longer than
 /// its ID is gossiped.
-const SEEN_TTL_MIN: Duration = Duration::from_secs(5);
-/// Maximum number of messages remembered per `SEEN_TTL_MIN` period. Beyond it, the oldest are
-/// forgotten sooner.
-const SEEN_MAX: usize = 16_384;
+const SEEN_MESSAGE_TTL_MIN: Duration = Duration::from_secs(5);
+/// Maximum number of messages remembered per `SEEN_MESSAGE_TTL_MIN` period. Beyond it, the oldest
+/// are forgotten sooner.
+const SEEN_MESSAGES_MAX: usize = 16_384;
 
 /// Number of recent *IHAVE* receivers that are allowed to request messages.
 const REQUESTERS_MAX: usize = 32;
 
 /// Limit on requested messages that are outstanding. Others are requested when their IDs are
 /// received again.
-const REQUESTED_MAX: usize = 4096;
+const PENDING_REQUESTS_MAX: usize = 4096;
 
 /// Number of requests for a message before a state exchange replaces them.
 const REQUEST_ATTEMPTS_MAX: u8 = 6;
 
 /// Minimum time between state exchanges that replace requests.
-const FALLBACK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const PUSH_PULL_FALLBACK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// A missing message that was requested.
 #[derive(Debug, Clone, Copy)]
@@ -115,8 +115,8 @@ impl LazyPush {
 
     fn mark_seen(&mut self, now: Instant, message_id: u32) {
         let since = *self.since.get_or_insert(now);
-        let old = now.saturating_duration_since(since) >= SEEN_TTL_MIN;
-        if old || self.seen[0].len() >= SEEN_MAX {
+        let old = now.saturating_duration_since(since) >= SEEN_MESSAGE_TTL_MIN;
+        if old || self.seen[0].len() >= SEEN_MESSAGES_MAX {
             self.seen.swap(0, 1);
             self.seen[0].clear();
             self.since = Some(now);
@@ -134,7 +134,7 @@ pub(super) fn message_id(content: &[u8]) -> u32 {
 /// Parses an *IHAVE* or *IWANT* message. Returns `None` for a message of the application.
 fn parse_ids(content: &[u8]) -> Option<(u8, impl Iterator<Item = u32>)> {
     match content {
-        [MAGIC, kind @ (IHAVE | IWANT), ids @ ..] => {
+        [LAZY_PUSH_MAGIC, kind @ (IHAVE | IWANT), ids @ ..] => {
             let (ids, _) = ids.as_chunks::<MESSAGE_ID_BYTES>();
             Some((*kind, ids.iter().copied().map(u32::from_le_bytes)))
         }
@@ -181,7 +181,7 @@ impl Node {
 
     /// Delivers a received user message to the application, unless it belongs to lazy push or was
     /// seen recently.
-    pub(super) fn deliver(&mut self, now: Instant, from: SocketAddr, content: &[u8]) {
+    pub(super) fn deliver_user_message(&mut self, now: Instant, from: SocketAddr, content: &[u8]) {
         if self.lazy_push_enabled() {
             match parse_ids(content) {
                 Some((IHAVE, ids)) => return self.handle_ihave(now, from, ids),
@@ -213,8 +213,8 @@ impl Node {
                 missing.push(message_id);
             }
         }
-        if lazy_push.requested.len() + missing.len() > REQUESTED_MAX {
-            let room = REQUESTED_MAX.saturating_sub(lazy_push.requested.len());
+        if lazy_push.requested.len() + missing.len() > PENDING_REQUESTS_MAX {
+            let room = PENDING_REQUESTS_MAX.saturating_sub(lazy_push.requested.len());
             let is_requested = |message_id: &u32| lazy_push.requested.contains_key(message_id);
             let (mut repeated, mut new): (Vec<u32>, Vec<u32>) =
                 missing.into_iter().partition(is_requested);
@@ -298,7 +298,7 @@ impl Node {
         let lazy_push = &mut self.lazy_push;
         let is_too_soon = lazy_push
             .last_fallback
-            .is_some_and(|at| now.saturating_duration_since(at) < FALLBACK_INTERVAL_MIN);
+            .is_some_and(|at| now.saturating_duration_since(at) < PUSH_PULL_FALLBACK_INTERVAL_MIN);
         if is_too_soon || !self.table.knows_addr(peer) {
             return;
         }
@@ -317,13 +317,13 @@ impl Node {
         let budget = self.config.eager_bytes_per_interval;
         let contents = self.user.reset_transmits(&requested);
         for content in contents {
-            let size = COMPOUND_BYTES + PART_BYTES + content.len();
+            let size = COMPOUND_HEADER_BYTES + PART_OVERHEAD_BYTES + content.len();
             if self.lazy_push.bytes_served + size > budget {
                 break;
             }
             self.lazy_push.bytes_served += size;
             self.counters.messages_fetched += 1;
-            if self.packet.bytes() + size > self.packet_budget || !self.packet.push(&content) {
+            if self.packet.size_bytes() + size > self.packet_budget || !self.packet.push(&content) {
                 self.send_packet(from, false);
                 self.packet.push(&content);
             }
@@ -357,10 +357,10 @@ impl Node {
         self.lazy_push.advertised_to.drain(..excess);
         let mut lists = ids.chunks(self.ids_per_datagram_max());
         for _ in 0..self.config.gossip_messages {
-            let mut free = self.packet_budget - COMPOUND_BYTES;
+            let mut free = self.packet_budget - COMPOUND_HEADER_BYTES;
             if let Some(list) = lists.next() {
                 let have = self.encode_ids(IHAVE, list);
-                free -= PART_BYTES + have.len();
+                free -= PART_OVERHEAD_BYTES + have.len();
                 self.packet.push(&have);
             }
             self.add_protocol_broadcasts(free);
@@ -372,20 +372,23 @@ impl Node {
     }
 
     /// Number of rounds in which application messages are repeated.
-    pub(super) fn advertise_limit(&self, limit: u32) -> u32 {
+    pub(super) fn advertise_round_limit(&self, limit: u32) -> u32 {
         limit.min(ADVERTISE_ROUNDS_MAX)
     }
 
     /// Number of IDs that fit into one datagram.
     fn ids_per_datagram_max(&self) -> usize {
-        let room =
-            self.packet_budget - COMPOUND_BYTES - PART_BYTES - USER_TYPE_BYTES - HEADER_BYTES;
+        let room = self.packet_budget
+            - COMPOUND_HEADER_BYTES
+            - PART_OVERHEAD_BYTES
+            - USER_TYPE_BYTES
+            - HEADER_BYTES;
         room / MESSAGE_ID_BYTES
     }
 
     fn encode_ids(&self, kind: u8, ids: &[u32]) -> Vec<u8> {
         let mut content = Vec::with_capacity(HEADER_BYTES + ids.len() * MESSAGE_ID_BYTES);
-        content.extend([MAGIC, kind]);
+        content.extend([LAZY_PUSH_MAGIC, kind]);
         content.extend(ids.iter().flat_map(|message_id| message_id.to_le_bytes()));
         encode_message(&Message::User(content.into()), &self.config.cluster_name)
     }

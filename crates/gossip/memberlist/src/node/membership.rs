@@ -23,18 +23,18 @@ const INCARNATION_GAP_MAX: u32 = 1 << 20;
 
 /// Average number of members that probe a suspect as soon as they receive the suspect message.
 /// Three confirmations are needed.
-const SUSPECT_PROBERS: f64 = 10.0;
+const PROBERS_PER_SUSPECT: f64 = 10.0;
 
 /// At most one in this many members, but at least one, may be declared dead early for being
 /// unresponsive. If more are unresponsive at once, the network has probably failed and the hosts
 /// will be back.
-const MEMBERS_PER_SILENT_DEATH: usize = 10;
+const MEMBERS_PER_EARLY_DEATH: usize = 10;
 /// A member that died within this window still counts as currently unresponsive.
-const SILENT_WINDOW: Duration = Duration::from_secs(5);
+const RECENT_DEATH_WINDOW: Duration = Duration::from_secs(5);
 
 /// Maximum number of queued alive, suspect and dead messages. By default, gossip sends this many in
 /// half a second. When more nodes change at once, state exchanges are faster.
-const ANNOUNCEMENTS_MAX: usize = 512;
+const MEMBERSHIP_QUEUE_MAX: usize = 512;
 
 /// Origin of a suspect or dead report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,9 +65,9 @@ impl From<ReportSource> for Urgency {
 
 impl Node {
     /// Inserts the local node.
-    pub(super) fn bootstrap(&mut self, now: Instant) {
+    pub(super) fn insert_local_node(&mut self, now: Instant) {
         let [min, max, current] = self.config.delegate_versions;
-        let mut versions = Versions::OURS;
+        let mut versions = Versions::SUPPORTED;
         versions.0[3..].copy_from_slice(&[min, max, current]);
         self.incarnation = 1;
         let ourselves = Alive {
@@ -175,7 +175,7 @@ impl Node {
             entry.state = NodeState::Alive;
             entry.state_change = now;
         }
-        let member = entry.member();
+        let member = entry.to_member();
         // A pending reminder (a repeated suspect message) means that this node's own probe of the
         // member failed.
         if self.timers.is_armed(&Timer::Reminder(name.clone())) {
@@ -249,7 +249,7 @@ impl Node {
         let us = &self.config.name;
         let to = self.table.find(accuser).filter(|entry| entry.name != *us);
         if let (Some(to), Some(entry)) = (to.map(MemberEntry::addr), self.table.find(us)) {
-            let alive = self.encode(&Message::Alive(entry.alive()));
+            let alive = self.encode(&Message::Alive(entry.to_alive_message()));
             self.send(to, &[alive], false);
         }
     }
@@ -273,7 +273,7 @@ impl Node {
             return;
         }
         *last_reply = Some(now);
-        let alive = Message::Alive(entry.alive());
+        let alive = Message::Alive(entry.to_alive_message());
         let encoded = self.encode(&alive);
         if !self.membership.contains(&self.config.name) {
             self.membership
@@ -341,7 +341,7 @@ impl Node {
         self.counters.suspicions += 1;
         let name = suspect.node.clone();
         self.announce(&name, Message::Suspect(suspect), source.into());
-        let share = SUSPECT_PROBERS / self.table.len() as f64;
+        let share = PROBERS_PER_SUSPECT / self.table.len() as f64;
         if source == ReportSource::Peer && self.rng.random_bool(share.min(1.0)) {
             // Probe the suspect now to confirm the suspicion: the regular probe order would reach
             // it much later.
@@ -363,14 +363,15 @@ impl Node {
 
     /// Whether few enough members are unresponsive at once to declare one of them dead early.
     fn are_few_unresponsive(&self, now: Instant) -> bool {
-        let lately =
-            |entry: &MemberEntry| now.saturating_duration_since(entry.state_change) < SILENT_WINDOW;
+        let lately = |entry: &MemberEntry| {
+            now.saturating_duration_since(entry.state_change) < RECENT_DEATH_WINDOW
+        };
         let silent = self.table.iter().filter(|entry| match entry.state {
             NodeState::Suspect => true,
             NodeState::Dead => lately(entry),
             NodeState::Alive | NodeState::Left => false,
         });
-        silent.count() <= (self.table.len() / MEMBERS_PER_SILENT_DEATH).max(1)
+        silent.count() <= (self.table.len() / MEMBERS_PER_EARLY_DEATH).max(1)
     }
 
     pub(super) fn cancel_suspicion(&mut self, name: &str) {
@@ -407,7 +408,7 @@ impl Node {
             NodeState::Dead
         };
         entry.state_change = now;
-        let member = entry.member();
+        let member = entry.to_member();
         self.counters.deaths_applied += 1;
         self.udp_paths.clear(&dead.node);
         if was_suspect {
@@ -449,7 +450,7 @@ impl Node {
             return;
         }
         if let Some(suspicion) = &mut entry.suspicion
-            && suspicion.is_early(now)
+            && suspicion.has_expired_early(now)
         {
             if !are_few {
                 return self.update_suspicion(name, Suspicion::mark_reachable);
@@ -478,7 +479,7 @@ impl Node {
         // Saturates: after a wrap-around no announcement would be accepted again.
         self.incarnation = self.incarnation.max(accused).saturating_add(1);
         self.counters.refutations += 1;
-        self.awareness.apply(1);
+        self.awareness.apply_delta(1);
         self.members_version += 1;
         self.announce_self(Urgency::Immediate);
     }
@@ -491,7 +492,7 @@ impl Node {
             return;
         };
         entry.incarnation = incarnation;
-        let alive = entry.alive();
+        let alive = entry.to_alive_message();
         self.announce(&name, Message::Alive(alive), urgency);
     }
 
@@ -515,9 +516,9 @@ impl Node {
             self.truncate_eager();
         }
         self.membership.push(name.to_owned(), encoded);
-        if self.membership.len() > ANNOUNCEMENTS_MAX {
+        if self.membership.len() > MEMBERSHIP_QUEUE_MAX {
             let us = &self.config.name;
-            self.membership.drop_last(|name| name != us);
+            self.membership.drop_most_transmitted(|name| name != us);
             self.counters.announcements_overflowed += 1;
         }
         self.wake_gossip();
@@ -526,7 +527,7 @@ impl Node {
     fn emit_joined(&mut self, name: &str) {
         self.members_version += 1;
         if let Some(entry) = self.table.find(name) {
-            self.events.push_back(Event::Joined(entry.member()));
+            self.events.push_back(Event::Joined(entry.to_member()));
         }
     }
 }

@@ -52,9 +52,9 @@ mod queue;
 mod rejoin;
 mod seed_choice;
 #[cfg(feature = "sim")]
-mod sim_acquaint;
-#[cfg(feature = "sim")]
 mod sim_inspect;
+#[cfg(feature = "sim")]
+mod sim_shared_table;
 mod subnet;
 mod suspicion;
 mod sync;
@@ -74,7 +74,7 @@ use bytes::Bytes;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
-pub use self::admission::OtherCluster;
+pub use self::admission::OtherClusterError;
 pub use self::cluster_id::{ClusterId, Membership, MembershipCodec};
 pub use self::config::{
     CLUSTER_NAME_BYTES_MAX, Config, ConfigError, META_BYTES_MAX, NAME_BYTES_MAX, Profile,
@@ -84,9 +84,9 @@ pub use self::counters::Counters;
 pub use self::queue::Priority;
 pub use self::rejoin::LostMember;
 #[cfg(feature = "sim")]
-pub(crate) use self::sim_acquaint::{SharedRow, SharedTable};
-#[cfg(feature = "sim")]
 pub use self::sim_inspect::TableRow;
+#[cfg(feature = "sim")]
+pub(crate) use self::sim_shared_table::{SharedRow, SharedTable};
 pub use self::subnet::{Subnet, SubnetError};
 pub use self::sync::MergeError;
 pub use self::table::Member;
@@ -102,7 +102,7 @@ use self::neighbours::Neighbours;
 pub use self::probe::TcpOutcome;
 use self::probe::{Probe, RelayedPing};
 use self::queue::TransmitQueue;
-use self::rejoin::Rejoin;
+use self::rejoin::RejoinState;
 use self::sync::push_pull_scale;
 use self::table::{MemberTable, RateLimits};
 use self::timers::{Timer, Timers};
@@ -110,7 +110,7 @@ use crate::wire::message::{FailureReport, Message, MessageRef, Ping};
 use crate::wire::{ClusterFilter, PacketBuilder, WireError, read_packet};
 
 /// Limit on outstanding pings relayed for other members.
-const RELAYS_MAX: usize = 1024;
+const RELAYED_PINGS_MAX: usize = 1024;
 
 /// Limit on pings and relay requests answered per datagram, so that one datagram cannot trigger
 /// many.
@@ -120,7 +120,7 @@ const REQUESTS_PER_DATAGRAM_MAX: usize = 4;
 const LEAVE_TARGETS_MAX: usize = 8;
 
 /// Maximum delay that one stall of this process may add to failure detection.
-const POSTPONE_MAX: Duration = Duration::from_secs(10);
+const STALL_EXTENSION_MAX: Duration = Duration::from_secs(10);
 
 /// A datagram to send, from the socket that is bound to the advertised port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -218,7 +218,7 @@ pub enum Event {
 
 /// Identity of a user broadcast: messages with a key replace their predecessors.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum UserKey {
+enum UserBroadcastKey {
     Named(String),
     Unnamed(u64),
 }
@@ -265,7 +265,7 @@ pub struct Node {
     address_conflicts: BTreeMap<String, AddressConflict>,
 
     membership: TransmitQueue<String>,
-    user: TransmitQueue<UserKey>,
+    user: TransmitQueue<UserBroadcastKey>,
     user_unnamed: u64,
     /// Encoded broadcasts to send before the next gossip round, membership messages first.
     eager: VecDeque<EagerBroadcast>,
@@ -279,8 +279,8 @@ pub struct Node {
     push_pull_scale: u32,
     /// Partner of the last state exchange that this node chose, for lookups by address.
     push_pull_partner: Option<String>,
-    rejoin: Rejoin,
-    identity: identity::Identity,
+    rejoin: RejoinState,
+    identity: identity::ClusterIdentityState,
     udp_paths: udp::UdpPaths,
     conflict_checks: ConflictChecks,
     lazy_push: LazyPush,
@@ -335,8 +335,8 @@ impl Node {
             packet: PacketBuilder::new(),
             push_pull_scale: 1,
             push_pull_partner: None,
-            rejoin: Rejoin::default(),
-            identity: identity::Identity::default(),
+            rejoin: RejoinState::default(),
+            identity: identity::ClusterIdentityState::default(),
             udp_paths: udp::UdpPaths::default(),
             conflict_checks: ConflictChecks::default(),
             lazy_push: LazyPush::default(),
@@ -347,10 +347,10 @@ impl Node {
             rng,
             config,
         };
-        node.bootstrap(now);
-        node.start_identity(now);
+        node.insert_local_node(now);
+        node.init_cluster_identity(now);
         let outsiders = std::mem::take(&mut node.config.outsiders);
-        node.add_outsiders(now, outsiders);
+        node.add_foreign_nodes(now, outsiders);
         node.arm_periodic_timers(now);
         Ok(node)
     }
@@ -405,7 +405,7 @@ impl Node {
         self.udp_paths.note_datagram(from);
         let filter = self.filter.clone();
         let mut requests = 0;
-        let is_outsider = self.is_outsider(now, from);
+        let is_outsider = self.is_foreign_node(now, from);
         read_packet(datagram, &filter, |message| {
             let is_request = matches!(message, Message::Ping(_) | Message::IndirectPing(_));
             if is_request || is_outsider {
@@ -416,7 +416,7 @@ impl Node {
                 }
             }
             if is_outsider {
-                self.respond_to_outsider(from, &message);
+                self.respond_to_foreign_node(from, &message);
             } else {
                 self.handle_message(now, from, message);
             }
@@ -438,7 +438,7 @@ impl Node {
             }
             Message::Alive(alive) => self.handle_alive(now, alive.into_owned()),
             Message::Dead(dead) => self.handle_reported_death(now, dead.into_owned()),
-            Message::User(content) => self.deliver(now, from, content),
+            Message::User(content) => self.deliver_user_message(now, from, content),
         }
     }
 
@@ -446,7 +446,7 @@ impl Node {
     /// has already received, because after a stall these may include refutations.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.advance_clock(now);
-        if let Some(due) = self.timers.next_except(&Timer::Gossip) {
+        if let Some(due) = self.timers.next_deadline_except(&Timer::Gossip) {
             let late = now.saturating_duration_since(due);
             if late > self.config.probe_interval.max(Duration::from_secs(1)) {
                 self.recover_from_stall(now, late);
@@ -461,22 +461,27 @@ impl Node {
         match timer {
             Timer::PingRetry => self.retry_ping(now),
             Timer::ProbeTimeout => self.start_indirect_probe(now),
-            Timer::ProbeDeadline => self.probe_deadline(now),
+            Timer::ProbeDeadline => self.handle_probe_deadline(now),
             Timer::ProbeTick => {
-                self.arm_next(now, due, Timer::ProbeTick, self.config.probe_interval);
+                self.rearm_periodic_timer(now, due, Timer::ProbeTick, self.config.probe_interval);
                 self.probe_tick(now);
                 if self.config.watch_neighbour {
                     self.send_heartbeat();
                 }
             }
             Timer::NeighbourProbe => {
-                self.arm_next(now, due, Timer::NeighbourProbe, self.config.probe_interval);
+                self.rearm_periodic_timer(
+                    now,
+                    due,
+                    Timer::NeighbourProbe,
+                    self.config.probe_interval,
+                );
                 self.probe_neighbour(now);
             }
             Timer::RelayNack(seq_no) => self.relay_nack(seq_no),
             Timer::RelayExpiry(seq_no) => self.relay_expired(seq_no),
             Timer::Suspicion(name) => self.suspicion_expired(now, &name),
-            Timer::Reminder(name) => self.send_reminder(now, name),
+            Timer::Reminder(name) => self.send_suspect_reminder(now, name),
             Timer::Gossip => {
                 self.gossip_phase = due;
                 if self.gossip(now) {
@@ -490,10 +495,10 @@ impl Node {
             Timer::RetryRequests => self.retry_requests(now),
             Timer::PushPull => {
                 self.push_pull_scale = push_pull_scale(self.table.len());
-                self.arm_next(now, due, Timer::PushPull, self.push_pull_period());
+                self.rearm_periodic_timer(now, due, Timer::PushPull, self.push_pull_period());
                 self.push_pull_tick(now);
             }
-            Timer::Exchange(name) => self.exchange_for_gossip(now, &name),
+            Timer::Exchange(name) => self.exchange_with_tcp_only_member(now, &name),
             Timer::Rejoin => self.rejoin_tick(now),
             Timer::Founding => self.try_create_cluster_id(now),
             Timer::ClusterChoice => self.choose_cluster(now),
@@ -502,7 +507,13 @@ impl Node {
     }
 
     /// Re-arms a periodic timer. The timer keeps its phase, but skips ticks missed during a stall.
-    fn arm_next(&mut self, now: Instant, due: Instant, timer: Timer, interval: Duration) {
+    fn rearm_periodic_timer(
+        &mut self,
+        now: Instant,
+        due: Instant,
+        timer: Timer,
+        interval: Duration,
+    ) {
         let next = due + interval;
         let next = if next <= now { now + interval } else { next };
         self.timers.arm(timer, next);
@@ -544,8 +555,8 @@ impl Node {
         if self.probe.is_some() {
             self.abandon_probe();
         }
-        self.awareness.apply(1);
-        let grace = late.min(POSTPONE_MAX);
+        self.awareness.apply_delta(1);
+        let grace = late.min(STALL_EXTENSION_MAX);
         for entry in self.table.iter_mut() {
             if let Some(suspicion) = &mut entry.suspicion {
                 let overdue = now.saturating_duration_since(suspicion.deadline());
@@ -569,7 +580,7 @@ impl Node {
         let leave_message = FailureReport::leave(&self.config.name, self.incarnation);
         let encoded = self.encode(&Message::Dead(leave_message.clone()));
         self.handle_dead(now, leave_message, ReportSource::Local);
-        for target in self.sample_live(LEAVE_TARGETS_MAX) {
+        for target in self.sample_live_members(LEAVE_TARGETS_MAX) {
             self.send(target.to, std::slice::from_ref(&encoded), target.crc);
         }
     }
@@ -605,7 +616,7 @@ impl Node {
 
     /// Time of the next call to [`Node::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.timers.next()
+        self.timers.next_deadline()
     }
 
     // Inspection
@@ -618,7 +629,7 @@ impl Node {
     /// All alive and suspect members, the local node included, ordered by name.
     pub fn members(&self) -> Vec<Member> {
         let live = self.table.iter().filter(|entry| entry.is_live());
-        let mut members: Vec<Member> = live.map(table::MemberEntry::member).collect();
+        let mut members: Vec<Member> = live.map(table::MemberEntry::to_member).collect();
         members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         members
     }
@@ -630,7 +641,7 @@ impl Node {
 
     /// State of a node in the local table. Dead nodes are included until they are reaped.
     pub fn member(&self, name: &str) -> Option<Member> {
-        self.table.find(name).map(table::MemberEntry::member)
+        self.table.find(name).map(table::MemberEntry::to_member)
     }
 
     /// The live node at an address.
@@ -640,11 +651,11 @@ impl Node {
             .as_deref()
             .and_then(|name| self.table.find(name));
         if let Some(partner) = partner.filter(|entry| entry.is_live() && entry.addr() == addr) {
-            return Some(partner.member());
+            return Some(partner.to_member());
         }
         let mut entries = self.table.iter();
         let at = entries.find(|entry| entry.is_live() && entry.addr() == addr);
-        at.map(table::MemberEntry::member)
+        at.map(table::MemberEntry::to_member)
     }
 
     /// Returns the live node at an address, or else a dead or left node that had it.
@@ -652,7 +663,7 @@ impl Node {
         self.member_at(addr).or_else(|| {
             let mut entries = self.table.iter();
             let at = entries.find(|entry| entry.addr() == addr);
-            at.map(table::MemberEntry::member)
+            at.map(table::MemberEntry::to_member)
         })
     }
 

@@ -14,7 +14,7 @@ use super::timers::Timer;
 use crate::wire::message::NodeState;
 
 /// Time from a heartbeat until the next one is late, in probe intervals.
-const HEARTBEAT_LATE_AFTER: f64 = 1.05;
+const HEARTBEAT_TIMEOUT_INTERVALS: f64 = 1.05;
 
 /// Names of the live members before and after this one in the ring.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ pub(super) struct Neighbours {
 /// Returns the sequence number of a node's heartbeats. A heartbeat is an unsolicited ack, which
 /// other implementations and older versions ignore. The number is derived from the sender's name,
 /// because its address may have passed to another node.
-pub(super) fn heartbeat_number(name: &str) -> u32 {
+pub(super) fn heartbeat_seq_no(name: &str) -> u32 {
     crc32fast::hash(name.as_bytes())
 }
 
@@ -67,7 +67,7 @@ impl Node {
             && let Some(watcher) = self.table.find(&name)
             && self.supports_lazy_push(watcher)
         {
-            self.acknowledge(watcher.addr(), heartbeat_number(&self.config.name));
+            self.acknowledge(watcher.addr(), heartbeat_seq_no(&self.config.name));
         }
     }
 
@@ -76,12 +76,15 @@ impl Node {
         let Some(name) = self.neighbours().watched.clone() else {
             return false;
         };
-        let is_heartbeat = seq_no == heartbeat_number(&name)
+        let is_heartbeat = seq_no == heartbeat_seq_no(&name)
             && self.timers.is_armed(&Timer::NeighbourProbe)
             && (self.table.find(&name)).is_some_and(|entry| entry.addr() == from);
         if is_heartbeat {
             self.record_ack(now, &name);
-            let patience = self.config.probe_interval.mul_f64(HEARTBEAT_LATE_AFTER);
+            let patience = self
+                .config
+                .probe_interval
+                .mul_f64(HEARTBEAT_TIMEOUT_INTERVALS);
             self.timers.arm(Timer::NeighbourProbe, now + patience);
         }
         is_heartbeat

@@ -14,23 +14,24 @@ use super::membership::ReportSource;
 use super::suspicion::Suspicion;
 use super::table::MemberEntry;
 use super::timers::Timer;
-use super::{Node, RELAYS_MAX, StreamRequest};
+use super::{Node, RELAYED_PINGS_MAX, StreamRequest};
 use crate::wire::message::{
-    Ack, FailureReport, IndirectPing, Message, Nack, NodeState, Ping, RawIp, Source, socket_addr,
+    Ack, FailureReport, IndirectPing, Message, Nack, NodeState, Ping, RawIp, ReplyAddress,
+    socket_addr,
 };
 
 /// Lowest protocol version that supports TCP pings.
-const TCP_PING_VERSION: u8 = 3;
+const TCP_PING_PROTOCOL_VERSION_MIN: u8 = 3;
 /// Protocol version from which a relay sends nacks.
-const NACK_VERSION: u8 = 4;
+const NACK_PROTOCOL_VERSION_MIN: u8 = 4;
 /// Share of the probe timeout after which a relay sends a nack for a silent target. Below 1 so that
 /// the nack arrives before the prober's deadline.
-const NACK_FRACTION: f64 = 0.8;
+const NACK_TIMEOUT_FRACTION: f64 = 0.8;
 /// Maximum number of pings per probe round; `DIRECT_PINGS` of them are sent before the indirect
 /// probes. Go sends one, so at one-third packet loss every second round needs indirect probes, and
 /// one in 25 creates a suspect that is gossiped to all members. With ten pings, only one round in a
 /// thousand gets no ack. A member that responds at once receives one ping.
-const PINGS_MAX: u32 = 10;
+const PINGS_PER_PROBE_MAX: u32 = 10;
 const DIRECT_PINGS: u32 = 5;
 /// Maximum number of suspects that get reminders (repeated suspect messages) at once. If more are
 /// unreachable, the failure is local or widespread. The limit also bounds the datagrams that a
@@ -45,7 +46,7 @@ const DEAD_REMINDER_DURATION: Duration = Duration::from_secs(10);
 const TCP_RETRIES_PER_INTERVAL: u32 = 5;
 
 /// Maximum number of members queued for an extra probe.
-const PROBE_NEXT_MAX: usize = 4;
+const EXTRA_PROBES_MAX: usize = 4;
 
 /// The running probe round.
 #[derive(Debug)]
@@ -110,7 +111,7 @@ impl Node {
                 !entry.is_live() && now.saturating_duration_since(entry.state_change) > keep
             });
         for entry in reaped {
-            self.forget(&entry);
+            self.handle_reaped_member(&entry);
         }
         if let Some(target) = target {
             self.start_probe(now, target);
@@ -127,7 +128,7 @@ impl Node {
         }
         if self.probe.is_none() {
             self.start_extra_probe(now, target);
-        } else if self.probe_next.len() < PROBE_NEXT_MAX && !self.probe_next.contains(&target) {
+        } else if self.probe_next.len() < EXTRA_PROBES_MAX && !self.probe_next.contains(&target) {
             self.probe_next.push_back(target);
         }
     }
@@ -149,7 +150,7 @@ impl Node {
         self.counters.probes_stretched += u64::from(self.awareness.score() > 0);
         self.timers.arm(Timer::ProbeDeadline, deadline);
         // If the member is only reachable by TCP, do not wait for a direct ack.
-        let is_udp_closed = self.is_udp_closed(&target);
+        let is_udp_closed = self.is_tcp_only(&target);
         let patience = if is_udp_closed {
             Duration::ZERO
         } else {
@@ -212,7 +213,7 @@ impl Node {
         let Some(probe) = &mut self.probe else {
             return;
         };
-        if probe.pings >= PINGS_MAX {
+        if probe.pings >= PINGS_PER_PROBE_MAX {
             return;
         }
         probe.pings += 1;
@@ -264,10 +265,16 @@ impl Node {
                 entry.state == NodeState::Alive && entry.name != *us && entry.name != target.name
             })
             .into_iter()
-            .map(|entry| (entry.addr(), entry.versions.protocol_max() >= NACK_VERSION))
+            .map(|entry| {
+                (
+                    entry.addr(),
+                    entry.versions.protocol_max() >= NACK_PROTOCOL_VERSION_MIN,
+                )
+            })
             .collect();
         probe.nacks_expected = relays.iter().filter(|(_, nack)| *nack).count() as u32;
-        if self.config.tcp_pings && target.versions.protocol_max() >= TCP_PING_VERSION {
+        if self.config.tcp_pings && target.versions.protocol_max() >= TCP_PING_PROTOCOL_VERSION_MIN
+        {
             probe.tcp = TcpPing::Silent;
             self.requests.push_back(StreamRequest::Ping {
                 to: target.addr(),
@@ -293,7 +300,7 @@ impl Node {
     /// unresponsive. Unless UDP is known to be blocked, the probe round keeps waiting for a UDP ack
     /// and uses this result only at its end.
     pub fn handle_tcp_ping(&mut self, seq_no: u32, outcome: TcpOutcome) {
-        if let Some(name) = self.tested_suspect(seq_no) {
+        if let Some(name) = self.suspect_for_tcp_ping(seq_no) {
             self.update_suspicion(&name, Suspicion::mark_reachable);
         } else if let Some(probe) = &mut self.probe
             && probe.seq_no == seq_no
@@ -307,9 +314,9 @@ impl Node {
             if outcome == TcpOutcome::Answered {
                 self.record_ack(self.clock, &target);
             }
-            if outcome == TcpOutcome::Answered && self.is_udp_closed(&target) {
+            if outcome == TcpOutcome::Answered && self.is_tcp_only(&target) {
                 // End the round now: a UDP ack would have arrived earlier.
-                self.probe_deadline(self.clock);
+                self.handle_probe_deadline(self.clock);
             }
         } else if outcome == TcpOutcome::Answered
             && let Some((_, name, addr)) = self
@@ -323,7 +330,7 @@ impl Node {
     }
 
     /// Ends the round without an ack by datagram.
-    pub(super) fn probe_deadline(&mut self, now: Instant) {
+    pub(super) fn handle_probe_deadline(&mut self, now: Instant) {
         let Some(probe) = self.probe.take() else {
             return;
         };
@@ -331,7 +338,7 @@ impl Node {
         self.count_probe_time(&probe, now);
         if probe.tcp == TcpPing::Answered {
             self.counters.probes_answered_by_tcp_only += 1;
-            self.awareness.apply(-1);
+            self.awareness.apply_delta(-1);
             self.handle_tcp_only_ack(now, probe.target, probe.addr);
         } else if probe.is_extra && probe.tcp != TcpPing::Silent {
             self.counters.probes_failed += 1;
@@ -341,7 +348,7 @@ impl Node {
                 0 => 1,
                 expected => expected.saturating_sub(probe.nacks) as i32,
             };
-            self.awareness.apply(delta);
+            self.awareness.apply_delta(delta);
             let suspect = FailureReport {
                 incarnation: probe.incarnation,
                 node: probe.target.clone(),
@@ -355,7 +362,7 @@ impl Node {
                 TcpPing::Reached => suspicion.mark_reachable(),
                 _ => {}
             });
-            self.arm_reminder(now, probe.target);
+            self.schedule_suspect_reminder(now, probe.target);
         }
         self.resume_probing(now, probe.is_extra);
     }
@@ -364,7 +371,7 @@ impl Node {
     /// per probe interval. Only the suspect can refute, and the suspicion may expire before the
     /// next regular probe reaches it. With reminders, an outage shorter than the suspicion timeout
     /// causes no false death, and after a slightly longer one the member is back at once.
-    fn arm_reminder(&mut self, now: Instant, name: String) {
+    fn schedule_suspect_reminder(&mut self, now: Instant, name: String) {
         let has_room = self.reminded_suspects().count() < REMINDED_SUSPECTS_MAX;
         let entry = self.table.find(&name);
         let Some(entry) = entry.filter(|entry| has_room && may_refute(entry, now)) else {
@@ -377,7 +384,7 @@ impl Node {
         self.timers.arm(Timer::Reminder(name), now + pause);
     }
 
-    pub(super) fn send_reminder(&mut self, now: Instant, name: String) {
+    pub(super) fn send_suspect_reminder(&mut self, now: Instant, name: String) {
         let entry = self.table.find(&name);
         let Some(entry) = entry.filter(|entry| may_refute(entry, now)) else {
             return;
@@ -393,7 +400,7 @@ impl Node {
         let suspect = self.encode_suspect(&name, entry.incarnation);
         self.send(to, &[suspect], false);
         self.counters.suspects_reminded += 1;
-        self.arm_reminder(now, name);
+        self.schedule_suspect_reminder(now, name);
     }
 
     fn reminded_suspects(&self) -> impl Iterator<Item = &String> {
@@ -404,7 +411,7 @@ impl Node {
     }
 
     /// Returns the suspect whose host is being tested by TCP pings with this sequence number.
-    fn tested_suspect(&self, seq_no: u32) -> Option<String> {
+    fn suspect_for_tcp_ping(&self, seq_no: u32) -> Option<String> {
         let is_tested = |name: &&String| {
             let entry = self.table.find(name);
             entry.is_some_and(|entry| tcp_retry_seq_no(entry, self.clock) == Some(seq_no))
@@ -470,7 +477,7 @@ impl Node {
             self.cancel_probe_timers();
             self.record_ack(now, &probe.target);
             if !probe.send_failed {
-                self.awareness.apply(-1);
+                self.awareness.apply_delta(-1);
             }
             if from == probe.addr {
                 self.udp_paths.clear(&probe.target);
@@ -515,7 +522,7 @@ impl Node {
             return;
         }
         self.counters.pings_answered += 1;
-        let to = self.reply_to(from, ping.source.as_ref());
+        let to = self.reply_address(from, ping.source.as_ref());
         if self.identity.own.is_some() && !self.table.knows_addr(to) {
             self.send_identity(to, ping.seq_no);
         } else {
@@ -529,11 +536,11 @@ impl Node {
         from: SocketAddr,
         request: &IndirectPing<&str>,
     ) {
-        if self.relays.len() >= RELAYS_MAX {
+        if self.relays.len() >= RELAYED_PINGS_MAX {
             self.counters.relays_refused += 1;
             return;
         }
-        let requester = self.reply_to(from, request.source.as_ref());
+        let requester = self.reply_address(from, request.source.as_ref());
         let target = self.relay_target(request.target, request.port);
         let is_member = match self.table.find(request.node) {
             Some(entry) if entry.addr() == target => true,
@@ -557,7 +564,7 @@ impl Node {
         );
         let timeout = self.config.probe_timeout;
         if request.nack {
-            let nack_at = now + timeout.mul_f64(NACK_FRACTION);
+            let nack_at = now + timeout.mul_f64(NACK_TIMEOUT_FRACTION);
             self.timers.arm(Timer::RelayNack(seq_no), nack_at);
         }
         self.timers.arm(Timer::RelayExpiry(seq_no), now + timeout);
@@ -586,7 +593,7 @@ impl Node {
     /// Destination of a reply: the source of the datagram, unless the sender names the address
     /// under which it is known here. Any other address would let an attacker aim replies at a
     /// victim.
-    fn reply_to(&self, from: SocketAddr, source: Option<&Source<&str>>) -> SocketAddr {
+    fn reply_address(&self, from: SocketAddr, source: Option<&ReplyAddress<&str>>) -> SocketAddr {
         let Some(source) = source.filter(|source| source.port != 0) else {
             return from;
         };

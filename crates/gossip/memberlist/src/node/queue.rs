@@ -40,10 +40,10 @@ pub struct Priority {
 type PriorityClass = (u32, u32, bool);
 
 /// Within a class the longest entry comes first, then the newest.
-type Rank = (PriorityClass, Reverse<usize>, Reverse<u64>);
+type SendOrder = (PriorityClass, Reverse<usize>, Reverse<u64>);
 
 /// Limit on classes searched for an entry that fits into the remaining bytes.
-const CLASSES_TRIED_MAX: usize = 32;
+const PRIORITY_CLASSES_SEARCHED_MAX: usize = 32;
 
 #[derive(Debug)]
 struct QueuedBroadcast<K> {
@@ -58,11 +58,11 @@ struct QueuedBroadcast<K> {
 /// Broadcasts in the order in which they are sent. Keys are unique.
 #[derive(Debug)]
 pub(super) struct TransmitQueue<K> {
-    entries: BTreeMap<Rank, QueuedBroadcast<K>>,
+    entries: BTreeMap<SendOrder, QueuedBroadcast<K>>,
     /// Ranks by key, including those of taken entries.
-    ranks: BTreeMap<K, Rank>,
+    ranks: BTreeMap<K, SendOrder>,
     /// Entries taken and not yet put back. No entry is pushed or removed meanwhile.
-    taken: Vec<(Rank, QueuedBroadcast<K>)>,
+    taken: Vec<(SendOrder, QueuedBroadcast<K>)>,
     /// Number of entries per source, as `[urgent, other]`.
     sources: BTreeMap<Arc<str>, [u32; 2]>,
     next_id: u64,
@@ -96,7 +96,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
 
     /// Like [`TransmitQueue::push`], for an application message with the ID `message_id`. Sources
     /// are served round-robin.
-    pub(super) fn push_fair(
+    pub(super) fn push_round_robin(
         &mut self,
         key: K,
         bytes: Bytes,
@@ -173,7 +173,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
 
     /// Drops the matching entry with the most transmits; among equals the shortest, then the
     /// oldest.
-    pub(super) fn drop_last(&mut self, such: impl Fn(&K) -> bool) {
+    pub(super) fn drop_most_transmitted(&mut self, such: impl Fn(&K) -> bool) {
         let mut keys = self.entries.values().rev().map(|entry| &entry.key);
         if let Some(key) = keys.find(|key| such(key)).cloned() {
             self.remove(&key);
@@ -204,7 +204,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
                 // that class.
                 class = rank.0;
                 passed += 1;
-                if passed > CLASSES_TRIED_MAX {
+                if passed > PRIORITY_CLASSES_SEARCHED_MAX {
                     break;
                 }
                 continue;
@@ -235,7 +235,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
 
     /// Returns the entries with these IDs, and resets their transmit counts to zero.
     pub(super) fn reset_transmits(&mut self, message_ids: &HashSet<u32>) -> Vec<Bytes> {
-        let matching: Vec<Rank> = self
+        let matching: Vec<SendOrder> = self
             .entries
             .iter()
             .filter(|(_, entry)| message_ids.contains(&entry.message_id))
@@ -271,7 +271,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
     }
 
     /// Puts an entry back with its new transmit count, or removes it at the limit.
-    fn requeue(&mut self, rank: Rank, entry: QueuedBroadcast<K>, limit: u32) {
+    fn requeue(&mut self, rank: SendOrder, entry: QueuedBroadcast<K>, limit: u32) {
         if rank.0.0 < limit {
             if let Some(stored) = self.ranks.get_mut(&entry.key) {
                 *stored = rank;
@@ -345,7 +345,7 @@ mod tests {
         };
         let mut queue = TransmitQueue::new();
         let mut push = |key: &'static str, source, urgent| {
-            queue.push_fair(
+            queue.push_round_robin(
                 key,
                 Bytes::from_static(key.as_bytes()),
                 0,
@@ -371,7 +371,7 @@ mod tests {
         queue.put_back(9);
         // A new entry that has not been sent precedes all that have been.
         let late = Bytes::from_static(b"a4");
-        queue.push_fair("a4", late, 0, false, &priority("a", false));
+        queue.push_round_robin("a4", late, 0, false, &priority("a", false));
         assert_eq!(order(&mut queue)[..2], ["a4", "c!"]);
         queue.put_back(2);
         assert_eq!(queue.sources.len(), 1, "only the entry sent once remains");
@@ -447,7 +447,7 @@ mod tests {
         let mut queue = queue(&[("a", "1")]);
         take(&mut queue, 100, 9);
         queue.push("b", Bytes::from_static(b"2"));
-        queue.drop_last(|_| true);
+        queue.drop_most_transmitted(|_| true);
         assert!(queue.contains(&"b") && !queue.contains(&"a"));
     }
 }

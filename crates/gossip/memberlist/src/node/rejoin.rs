@@ -2,8 +2,8 @@
 //! memberlist never contacts a member again once it has reaped it.
 //!
 //! The *candidates* for a retry are the seeds that are not live members, and all members that died
-//! within [`FAILED_TTL`], even if reaped. Members that left gracefully are remembered, but not
-//! retried.
+//! within [`FAILED_MEMBER_TTL`], even if reaped. Members that left gracefully are remembered, but
+//! not retried.
 //!
 //! In each interval, about [`CONTACTS_PER_CANDIDATE`] members contact each candidate, whatever the
 //! cluster size. No member contacts more than [`CONTACTS_PER_MEMBER_MAX`] candidates. The interval
@@ -36,12 +36,12 @@ const RETRY_DELAY_ALONE_MIN: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of seeds.
 const SEEDS_MAX: usize = 256;
-/// Maximum number of reaped members remembered, each for `FAILED_TTL` after its death.
-const FAILED_MAX: usize = 256;
-const FAILED_TTL: Duration = Duration::from_secs(3 * 24 * 60 * 60);
+/// Maximum number of reaped members remembered, each for `FAILED_MEMBER_TTL` after its death.
+const FAILED_MEMBERS_MAX: usize = 256;
+const FAILED_MEMBER_TTL: Duration = Duration::from_secs(3 * 24 * 60 * 60);
 /// How long a member restored from the previous run, in which it was alive, is retried after this
 /// node has found another member. Short, because it may have left in the meantime.
-const LIVE_TTL: Duration = Duration::from_secs(600);
+const RESTORED_MEMBER_TTL: Duration = Duration::from_secs(600);
 
 /// A lost member that may be found again.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +68,7 @@ struct FailedMember {
 
 /// The seeds and failed members through which lost parts of the cluster may be found again.
 #[derive(Debug, Default)]
-pub(super) struct Rejoin {
+pub(super) struct RejoinState {
     pub(super) seeds: BTreeMap<SocketAddr, Seed>,
     /// Lost members by name. None of them is a live member of the table.
     failed: BTreeMap<String, FailedMember>,
@@ -78,7 +78,7 @@ pub(super) struct Rejoin {
     attempts_alone: u32,
 }
 
-impl Rejoin {
+impl RejoinState {
     /// Removes a member that has joined.
     pub(super) fn remove(&mut self, name: &str) {
         self.failed.remove(name);
@@ -99,7 +99,7 @@ impl Rejoin {
     }
 
     /// Remembers a member that died or left at the time `at`.
-    pub(super) fn remember_loss(
+    pub(super) fn remember_lost_member(
         &mut self,
         name: &str,
         addr: SocketAddr,
@@ -108,7 +108,7 @@ impl Rejoin {
     ) {
         let failed = FailedMember {
             addr,
-            until: at + FAILED_TTL,
+            until: at + FAILED_MEMBER_TTL,
             was_live: false,
             has_left: state == NodeState::Left,
         };
@@ -122,7 +122,7 @@ impl Rejoin {
 
     fn remember(&mut self, name: String, failed: FailedMember) {
         self.failed.insert(name, failed);
-        if self.failed.len() > FAILED_MAX {
+        if self.failed.len() > FAILED_MEMBERS_MAX {
             let failed = self.failed.iter();
             // Evict members that left before failed ones, which are still retried.
             let oldest = failed.min_by_key(|(_, member)| (!member.has_left, member.until));
@@ -168,7 +168,7 @@ impl Node {
 
     /// Adds members of an earlier run, which are contacted like those that fail from now on. If no
     /// other member is known, the first of them are contacted at once.
-    pub fn add_lost(&mut self, now: Instant, lost: Vec<LostMember>) {
+    pub fn add_lost_members(&mut self, now: Instant, lost: Vec<LostMember>) {
         self.advance_clock(now);
         for LostMember {
             name,
@@ -178,7 +178,7 @@ impl Node {
         } in lost
         {
             let is_known = self.table.find(&name).is_some();
-            let left = FAILED_TTL.checked_sub(failed.unwrap_or_default());
+            let left = FAILED_MEMBER_TTL.checked_sub(failed.unwrap_or_default());
             if let Some(left) = left.filter(|_| !is_known) {
                 let failed = FailedMember {
                     addr,
@@ -205,7 +205,7 @@ impl Node {
             LostMember {
                 name: name.clone(),
                 addr: member.addr,
-                failed: (!member.was_live).then(|| FAILED_TTL.saturating_sub(left)),
+                failed: (!member.was_live).then(|| FAILED_MEMBER_TTL.saturating_sub(left)),
                 has_left: member.has_left,
             }
         });
@@ -229,11 +229,15 @@ impl Node {
     }
 
     /// Removes the state of a member that leaves the table. Its address is kept.
-    pub(super) fn forget(&mut self, entry: &MemberEntry) {
+    pub(super) fn handle_reaped_member(&mut self, entry: &MemberEntry) {
         self.membership.remove(&entry.name);
         self.rate_limits.remove(&entry.name);
-        self.rejoin
-            .remember_loss(&entry.name, entry.addr(), entry.state, entry.state_change);
+        self.rejoin.remember_lost_member(
+            &entry.name,
+            entry.addr(),
+            entry.state,
+            entry.state_change,
+        );
     }
 
     pub(super) fn live_peers_len(&self) -> usize {
@@ -276,12 +280,12 @@ impl Node {
                 .values_mut()
                 .filter(|member| member.was_live)
             {
-                failed.until = failed.until.min(now + LIVE_TTL);
+                failed.until = failed.until.min(now + RESTORED_MEMBER_TTL);
             }
         }
         self.rejoin.expire(now);
         self.identity.outsiders.retain(|_, until| *until > now);
-        let mut candidates = self.candidates();
+        let mut candidates = self.rejoin_candidates();
         // This member's share of the contacts. The fractional part is the probability of one more.
         let share =
             CONTACTS_PER_CANDIDATE * candidates.len() as f64 / (self.live_peers_len() + 1) as f64;
@@ -292,12 +296,12 @@ impl Node {
             .take(targets.min(CONTACTS_PER_MEMBER_MAX))
         {
             self.counters.rejoin_attempts += 1;
-            self.contact(now, candidate);
+            self.contact_candidate(now, candidate);
         }
         self.arm_rejoin(now);
     }
 
-    fn candidates(&self) -> Vec<RejoinCandidate> {
+    fn rejoin_candidates(&self) -> Vec<RejoinCandidate> {
         let reaped = self.rejoin.failed.iter();
         let reaped = reaped.filter(|(_, failed)| !failed.has_left);
         let reaped =
@@ -308,7 +312,7 @@ impl Node {
         seeds.chain(reaped).chain(dead).collect()
     }
 
-    fn contact(&mut self, now: Instant, candidate: RejoinCandidate) {
+    fn contact_candidate(&mut self, now: Instant, candidate: RejoinCandidate) {
         match candidate {
             RejoinCandidate::Seed(to) => self.requests.push_back(StreamRequest::join(to)),
             RejoinCandidate::Failed(node, to) => {

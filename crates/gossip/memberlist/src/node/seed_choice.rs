@@ -27,7 +27,7 @@ use crate::wire::message::{Alive, NodeState, PushNode, socket_addr};
 /// that are each other's seeds do not swap their clusters.
 const CLUSTER_SELECTION_DELAY: Duration = Duration::from_millis(400);
 /// Maximum age of a seed's reply that can still cause a move to its cluster.
-const REPLY_TTL: Duration = Duration::from_secs(3);
+const SEED_REPLY_TTL: Duration = Duration::from_secs(3);
 
 /// What this node knows about the node at a seed address.
 #[derive(Debug, Default)]
@@ -87,7 +87,7 @@ impl Node {
         cluster: Option<ClusterId>,
     ) {
         let other = cluster.filter(|_| cluster != self.cluster());
-        let theirs = self.membership_in(&sender.meta);
+        let theirs = self.decode_membership(&sender.meta);
         let Some(seed) = self.rejoin.seeds.get_mut(&from) else {
             return;
         };
@@ -105,7 +105,9 @@ impl Node {
 
     /// Records a new member, if it is a seed.
     pub(super) fn record_seed_join(&mut self, alive: &Alive) {
-        let seeds = self.membership_in(&alive.meta).map(|theirs| theirs.seeds);
+        let seeds = self
+            .decode_membership(&alive.meta)
+            .map(|theirs| theirs.seeds);
         if let Some(seed) = self
             .rejoin
             .seeds
@@ -118,7 +120,7 @@ impl Node {
     /// Contacts the missing seeds after a member has left: it may be one of them, or have followed
     /// one.
     pub(super) fn retry_seeds_after_leave(&mut self, now: Instant, member: &Member) {
-        if member.state == NodeState::Left && self.membership_in(&member.meta).is_some() {
+        if member.state == NodeState::Left && self.decode_membership(&member.meta).is_some() {
             self.timers
                 .arm_no_later_than(Timer::JoinSeeds, now + CLUSTER_SELECTION_DELAY);
         }
@@ -134,7 +136,7 @@ impl Node {
         for (address, seed) in &self.rejoin.seeds {
             let entry = self.seed_entry(*address, seed);
             let (cluster, seeds, is_eligible) = match (
-                entry.map(|entry| self.membership_in(&entry.meta)),
+                entry.map(|entry| self.decode_membership(&entry.meta)),
                 seed.elsewhere,
             ) {
                 (Some(Some(theirs)), _) => (present, Some(theirs.seeds), true),
@@ -142,7 +144,7 @@ impl Node {
                     let was_moved = seed.seeds_as_member.zip(seed.seeds);
                     let was_moved =
                         was_moved.is_some_and(|(old, new)| ![old, own.seeds, 0].contains(&new));
-                    (cluster, seed.seeds, !was_moved && now < at + REPLY_TTL)
+                    (cluster, seed.seeds, !was_moved && now < at + SEED_REPLY_TTL)
                 }
                 (Some(None), None) => (present, None, true),
                 (None, None) => continue,
@@ -181,7 +183,7 @@ impl Node {
             && own.cluster.is_some_and(|ours| ours != theirs)
             && own.seeds == joiner.seeds
             && self.rejoin.seeds.keys().eq([&own_address])
-            && self.is_forming(now)
+            && self.is_cluster_forming(now)
             && members > self.live_peers_len() + 1
         {
             self.move_to_cluster(now, theirs);

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use ipnet::{IpNet, Ipv4Net};
 
 /// Prefix length of IPv4-mapped IPv6 addresses.
-const MAPPED_BITS: u8 = 96;
+const IPV4_MAPPED_PREFIX_BITS: u8 = 96;
 
 /// A network such as `10.0.0.0/8` or `fd00::/8`. An address alone is a network of one host.
 ///
@@ -41,19 +41,19 @@ impl FromStr for Subnet {
 
 fn parse(text: &str) -> Option<IpNet> {
     let Some((ip, bits)) = text.split_once('/') else {
-        return Some(canonical(text.parse::<IpAddr>().ok()?.into()));
+        return Some(unmap_ipv4(text.parse::<IpAddr>().ok()?.into()));
     };
     // `str::parse` would accept a leading `+`, so check for digits first.
     if !bits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
     let network = IpNet::new(ip.parse().ok()?, bits.parse().ok()?).ok()?;
-    Some(canonical(network))
+    Some(unmap_ipv4(network))
 }
 
 /// Converts an IPv4-mapped IPv6 network to an IPv4 network.
-fn canonical(network: IpNet) -> IpNet {
-    let mapped_bits = network.prefix_len().checked_sub(MAPPED_BITS);
+fn unmap_ipv4(network: IpNet) -> IpNet {
+    let mapped_bits = network.prefix_len().checked_sub(IPV4_MAPPED_PREFIX_BITS);
     match (network.addr().to_canonical(), mapped_bits) {
         (IpAddr::V4(v4), Some(bits)) if matches!(network, IpNet::V6(_)) => {
             Ipv4Net::new(v4, bits).map_or(network, IpNet::V4)

@@ -63,7 +63,7 @@ impl SuspicionTimeouts {
     }
 
     /// Returns the total timeout after `confirmations`, at most `confirmations_max`.
-    fn total(self, confirmations: u32) -> Duration {
+    fn timeout_after_confirmations(self, confirmations: u32) -> Duration {
         if self.confirmations_max == 0 {
             return self.min;
         }
@@ -157,7 +157,7 @@ impl Suspicion {
     }
 
     /// Whether the suspicion has ended before its regular deadline.
-    pub(super) fn is_early(&self, now: Instant) -> bool {
+    pub(super) fn has_expired_early(&self, now: Instant) -> bool {
         now < self.deadline
     }
 
@@ -181,7 +181,10 @@ impl Suspicion {
         }
         self.accusers.insert(accuser.to_owned());
         self.confirmations += 1;
-        let shorter = self.started + self.timeouts.total(self.confirmations);
+        let shorter = self.started
+            + self
+                .timeouts
+                .timeout_after_confirmations(self.confirmations);
         self.deadline = shorter.max(now).min(self.deadline);
         self.update_early_deadline(now);
         true
@@ -262,7 +265,7 @@ mod tests {
         ];
         for (timeouts, expected) in rows {
             let totals: Vec<u64> = (0..=timeouts.confirmations_max)
-                .map(|count| timeouts.total(count).as_millis() as u64)
+                .map(|count| timeouts.timeout_after_confirmations(count).as_millis() as u64)
                 .collect();
             assert_eq!(totals, expected);
         }
@@ -307,7 +310,7 @@ mod tests {
         assert!(suspicion.deadline() > now + SECOND * 7, "two are too few");
         assert!(suspicion.confirm("d", now));
         assert_eq!(suspicion.deadline(), now + SILENT);
-        assert!(suspicion.is_early(now + SECOND * 3));
+        assert!(suspicion.has_expired_early(now + SECOND * 3));
         suspicion.mark_reachable();
         suspicion.mark_unresponsive(now, 2);
         assert_eq!(suspicion.deadline(), now + Duration::from_millis(7385));

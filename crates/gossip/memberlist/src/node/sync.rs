@@ -10,7 +10,7 @@ use super::{Event, Node, Profile, StreamRequest};
 use crate::wire::message::{FailureReport, NodeState, PushNode, PushPull, Versions, socket_addr};
 
 /// Table size up to which every member exchanges states once per interval.
-const PUSH_PULL_SCALE_FROM: usize = 32;
+const PUSH_PULL_SCALE_THRESHOLD: usize = 32;
 
 /// How long after startup or an address change every state exchange re-announces this node. A peer
 /// that knows the node at another address ignores it until that address has expired. Members with
@@ -36,13 +36,13 @@ pub struct MergeError {
 impl Node {
     /// Returns the local state for an exchange. Take it before merging the peer's state: a
     /// restarted node learns from its stale entry here that it must refute.
-    pub fn push_pull(&self, join: bool) -> PushPull {
+    pub fn local_push_pull_state(&self, join: bool) -> PushPull {
         self.push_pull_for_profile(join, self.config.profile)
     }
 
-    /// Like [`Node::push_pull`], for a detached peer that copies the table. Keeps the state *left*,
-    /// since that peer has no other way to tell a leave from a death.
-    pub fn table_for_copy(&self) -> PushPull {
+    /// Like [`Node::local_push_pull_state`], for a detached peer that copies the table. Keeps the
+    /// state *left*, since that peer has no other way to tell a leave from a death.
+    pub fn push_pull_for_detached_peer(&self) -> PushPull {
         self.push_pull_for_profile(false, Profile::HashiCorp)
     }
 
@@ -52,7 +52,7 @@ impl Node {
             .iter()
             .filter(|entry| entry.incarnation < u32::MAX || entry.state == NodeState::Alive)
             .map(|entry| {
-                let mut node = entry.push_node();
+                let mut node = entry.to_push_node();
                 if self.is_detached && node.name == self.config.name {
                     node.state = NodeState::Left;
                 }
@@ -209,11 +209,11 @@ impl Node {
         {
             self.announce_self(Urgency::NextRound);
         }
-        self.exchange_with_any();
+        self.exchange_with_random_member();
     }
 
     /// Requests a state exchange with a random member that is not suspect.
-    pub fn exchange_with_any(&mut self) {
+    pub fn exchange_with_random_member(&mut self) {
         let us = &self.config.name;
         let partner = self.table.sample(&mut self.rng, 1, |entry| {
             entry.state == NodeState::Alive && entry.name != *us
@@ -228,9 +228,9 @@ impl Node {
 
 /// Multiple of the interval at which a member with a table of `members` entries exchanges states.
 pub(super) fn push_pull_scale(members: usize) -> u32 {
-    if members <= PUSH_PULL_SCALE_FROM {
+    if members <= PUSH_PULL_SCALE_THRESHOLD {
         return 1;
     }
-    let doublings = (members as f64).log2() - (PUSH_PULL_SCALE_FROM as f64).log2();
+    let doublings = (members as f64).log2() - (PUSH_PULL_SCALE_THRESHOLD as f64).log2();
     doublings.ceil() as u32 + 1
 }

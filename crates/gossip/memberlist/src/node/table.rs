@@ -91,7 +91,7 @@ impl MemberEntry {
             suspicion: None,
             incarnation: alive.incarnation,
             state: NodeState::Alive,
-            announcement: Arc::new(announcement(alive)),
+            announcement: Arc::new(announcement_from_alive(alive)),
         }
     }
 
@@ -101,7 +101,7 @@ impl MemberEntry {
         let same = (self.addr, self.port, &self.meta, self.versions)
             == (alive.addr, alive.port, &alive.meta, alive.versions);
         if !same {
-            self.announcement = Arc::new(announcement(alive.clone()));
+            self.announcement = Arc::new(announcement_from_alive(alive.clone()));
         }
     }
 
@@ -114,7 +114,7 @@ impl MemberEntry {
         matches!(self.state, NodeState::Alive | NodeState::Suspect)
     }
 
-    pub(super) fn member(&self) -> Member {
+    pub(super) fn to_member(&self) -> Member {
         Member {
             name: self.name.clone(),
             addr: self.addr(),
@@ -126,7 +126,7 @@ impl MemberEntry {
         }
     }
 
-    pub(super) fn alive(&self) -> Alive {
+    pub(super) fn to_alive_message(&self) -> Alive {
         Alive {
             incarnation: self.incarnation,
             node: self.name.clone(),
@@ -137,7 +137,7 @@ impl MemberEntry {
         }
     }
 
-    pub(super) fn push_node(&self) -> PushNode {
+    pub(super) fn to_push_node(&self) -> PushNode {
         PushNode {
             name: self.name.clone(),
             addr: self.addr,
@@ -150,7 +150,7 @@ impl MemberEntry {
     }
 }
 
-fn announcement(alive: Alive) -> Announcement {
+fn announcement_from_alive(alive: Alive) -> Announcement {
     Announcement {
         hash: digest::announcement_hash(
             &alive.node,

@@ -82,19 +82,19 @@ impl Timers {
     }
 
     /// Returns the earliest deadline of any timer except `but`.
-    pub(super) fn next_except(&self, but: &Timer) -> Option<Instant> {
+    pub(super) fn next_deadline_except(&self, but: &Timer) -> Option<Instant> {
         let mut others = self.order.iter().filter(|(_, timer)| timer != but);
         others.next().map(|(at, _)| *at)
     }
 
     /// Returns the earliest deadline.
-    pub(super) fn next(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.order.first().map(|(at, _)| *at)
     }
 
     /// Removes and returns the earliest timer if its deadline is not after `now`.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<(Timer, Instant)> {
-        if self.next()? > now {
+        if self.next_deadline()? > now {
             return None;
         }
         let (at, timer) = self.order.pop_first()?;

@@ -14,11 +14,11 @@ use super::{Node, StreamRequest, timers::Timer};
 
 /// Number of consecutive probe rounds, of ten pings each, in which only TCP succeeds before UDP
 /// counts as blocked.
-const TCP_ONLY_ROUNDS: u32 = 3;
+const TCP_ONLY_ROUNDS_THRESHOLD: u32 = 3;
 /// Minimum time between state exchanges with one member in place of gossip.
 const EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Maximum number of members tracked as possibly or certainly unreachable by UDP.
-const PATHS_MAX: usize = 1024;
+const TRACKED_UDP_PATHS_MAX: usize = 1024;
 
 /// A member that responds on its TCP port but not on its UDP port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,8 +41,8 @@ struct UdpPath {
 }
 
 impl UdpPath {
-    fn is_closed(&self) -> bool {
-        self.rounds >= TCP_ONLY_ROUNDS
+    fn is_blocked(&self) -> bool {
+        self.rounds >= TCP_ONLY_ROUNDS_THRESHOLD
     }
 }
 
@@ -59,12 +59,12 @@ impl UdpPaths {
     /// Removes a member that has answered by UDP, or is dead.
     pub(super) fn clear(&mut self, name: &str) {
         let removed = self.paths.remove(name);
-        self.version += u64::from(removed.is_some_and(|path| path.is_closed()));
+        self.version += u64::from(removed.is_some_and(|path| path.is_blocked()));
     }
 
     /// Records a running member that has not answered a direct ping.
     pub(super) fn record_missed_ping(&mut self, name: &str) {
-        if self.unanswered.len() < PATHS_MAX {
+        if self.unanswered.len() < TRACKED_UDP_PATHS_MAX {
             self.unanswered.insert(name.to_owned());
         }
     }
@@ -87,12 +87,12 @@ impl Node {
     }
 
     /// Members that are reachable only by TCP, ordered by name.
-    pub fn udp_closed(&self) -> Vec<TcpOnlyMember> {
+    pub fn tcp_only_members(&self) -> Vec<TcpOnlyMember> {
         let closed = self
             .udp_paths
             .paths
             .iter()
-            .filter(|(_, path)| path.is_closed());
+            .filter(|(_, path)| path.is_blocked());
         let closed = closed.map(|(name, path)| TcpOnlyMember {
             name: name.clone(),
             addr: path.addr,
@@ -101,52 +101,56 @@ impl Node {
         closed.collect()
     }
 
-    /// Grows whenever [`Node::udp_closed`] may have changed.
-    pub fn udp_closed_version(&self) -> u64 {
+    /// Grows whenever [`Node::tcp_only_members`] may have changed.
+    pub fn tcp_only_members_version(&self) -> u64 {
         self.udp_paths.version
     }
 
     /// Whether the named member is reachable only by TCP.
-    pub(super) fn is_udp_closed(&self, name: &str) -> bool {
+    pub(super) fn is_tcp_only(&self, name: &str) -> bool {
         self.udp_paths
             .paths
             .get(name)
-            .is_some_and(UdpPath::is_closed)
+            .is_some_and(UdpPath::is_blocked)
     }
 
     /// Handles a probe round in which only the TCP ping succeeded. Exchanges states, as gossip may
     /// have been lost too, and probes again at once until it is certain that UDP is blocked.
     pub(super) fn handle_tcp_only_ack(&mut self, now: Instant, name: String, addr: SocketAddr) {
         let udp = &mut self.udp_paths;
-        if udp.paths.len() >= PATHS_MAX && !udp.paths.contains_key(&name) {
+        if udp.paths.len() >= TRACKED_UDP_PATHS_MAX && !udp.paths.contains_key(&name) {
             return;
         }
         // If UDP is closed for one member, it is most likely closed for all.
-        let others = udp.paths.values().any(UdpPath::is_closed);
+        let others = udp.paths.values().any(UdpPath::is_blocked);
         let path = udp.paths.entry(name.clone()).or_insert(UdpPath {
             addr,
-            rounds: if others { TCP_ONLY_ROUNDS - 1 } else { 0 },
+            rounds: if others {
+                TCP_ONLY_ROUNDS_THRESHOLD - 1
+            } else {
+                0
+            },
             is_heard: false,
             exchanged: None,
         });
         path.addr = addr;
-        if path.is_closed() {
+        if path.is_blocked() {
             return;
         }
         path.rounds += 1;
-        if path.is_closed() {
+        if path.is_blocked() {
             udp.version += 1;
             self.counters.udp_closed += 1;
         } else {
             self.probe_soon(now, name.clone());
         }
-        self.exchange_for_gossip(now, &name);
+        self.exchange_with_tcp_only_member(now, &name);
     }
 
     /// Exchanges states with a member that is reachable only by TCP. An exchange that comes too
     /// soon after the last one is delayed rather than skipped, since the update may leave the
     /// broadcast queue in the meantime.
-    pub(super) fn exchange_for_gossip(&mut self, now: Instant, name: &str) {
+    pub(super) fn exchange_with_tcp_only_member(&mut self, now: Instant, name: &str) {
         let Some(path) = self.udp_paths.paths.get_mut(name) else {
             return;
         };
@@ -165,11 +169,12 @@ impl Node {
     pub(super) fn replace_gossip_by_exchange(&mut self, to: SocketAddr) -> bool {
         let mut paths = self.udp_paths.paths.iter();
         let doubtful = paths.find(|(_, path)| path.addr == to);
-        let Some((name, is_closed)) = doubtful.map(|(name, path)| (name.clone(), path.is_closed()))
+        let Some((name, is_closed)) =
+            doubtful.map(|(name, path)| (name.clone(), path.is_blocked()))
         else {
             return false;
         };
-        self.exchange_for_gossip(self.clock, &name);
+        self.exchange_with_tcp_only_member(self.clock, &name);
         is_closed
     }
 }

@@ -18,7 +18,7 @@ pub struct Catalogue {
 
 impl Catalogue {
     /// Encodes one record, with `padding` extra bytes.
-    pub fn record(key: &str, stamp: u64, padding: usize) -> Bytes {
+    pub fn encode_record(key: &str, stamp: u64, padding: usize) -> Bytes {
         let mut record = format!("{key} {stamp} {}", "x".repeat(padding));
         let sum = crc32fast::hash(record.as_bytes());
         record.push_str(&format!(" {sum:08x}"));
@@ -43,11 +43,11 @@ impl Catalogue {
     }
 
     /// All records, for a state exchange.
-    pub(super) fn state(&self) -> Bytes {
+    pub(super) fn encode_state(&self) -> Bytes {
         let lines: Vec<Bytes> = self
             .records
             .iter()
-            .map(|(key, stamp)| Self::record(key, *stamp, 0))
+            .map(|(key, stamp)| Self::encode_record(key, *stamp, 0))
             .collect();
         lines.join(&b'\n').into()
     }
@@ -85,11 +85,11 @@ impl Application for Catalogue {
     }
 
     fn initial_state(&self, _now: Instant, _peer: Option<&Member>, _join: bool) -> Bytes {
-        self.state()
+        self.encode_state()
     }
 
     fn reply(&self, _now: Instant, _theirs: &Bytes, _join: bool) -> Bytes {
-        self.state()
+        self.encode_state()
     }
 
     fn restarted(&self, _now: Instant) -> Self {
@@ -104,15 +104,15 @@ mod tests {
     #[test]
     fn newest_record_wins_and_corruption_is_detected() {
         let mut catalogue = Catalogue::default();
-        let new = Catalogue::record("a", 2, 3);
+        let new = Catalogue::encode_record("a", 2, 3);
         assert_eq!(catalogue.merge(&new).as_deref(), Some("a"));
         assert_eq!(catalogue.merge(&new), None);
-        assert_eq!(catalogue.merge(&Catalogue::record("a", 1, 0)), None);
-        let mut damaged = Catalogue::record("a", 3, 0).to_vec();
+        assert_eq!(catalogue.merge(&Catalogue::encode_record("a", 1, 0)), None);
+        let mut damaged = Catalogue::encode_record("a", 3, 0).to_vec();
         damaged[2] = b'9';
         assert_eq!(catalogue.merge(&damaged), None);
         let mut other = Catalogue::default();
-        assert_eq!(other.merge_state(&catalogue.state()).len(), 1);
+        assert_eq!(other.merge_state(&catalogue.encode_state()).len(), 1);
         assert_eq!(other, catalogue);
     }
 }

@@ -28,17 +28,17 @@ use crate::node::{Config, Counters, Event, Node, Profile, Transmit};
 use crate::wire::message::{Message, NodeState};
 
 /// Bytes by which a datagram may exceed its packing budget: a length and a checksum.
-const OVER_BUDGET: usize = 7;
+const PACKET_BUDGET_SLACK_BYTES: usize = 7;
 /// Limit on outstanding pings relayed for other members.
-const RELAYS_MAX: usize = 1024;
+const RELAYED_PINGS_MAX: usize = 1024;
 /// Number of parts of a compound message that every peer can read.
-const PARTS_MAX: usize = 127;
+const COMPOUND_PARTS_MAX: usize = 127;
 /// Limit on requests answered per datagram.
-const REPLIES_MAX: u64 = 4;
+const REPLIES_PER_DATAGRAM_MAX: u64 = 4;
 /// Limit on timers that do not belong to a suspect or a relay.
-const TIMERS_OWN_MAX: usize = 10;
+const GENERAL_TIMERS_MAX: usize = 10;
 /// Limit on reminder timers, which resend a suspect message and may outlast the suspicion.
-const REMINDERS_MAX: usize = 4;
+const REMINDER_TIMERS_MAX: usize = 4;
 
 /// Shortest suspicion of a silent host, in probe intervals.
 const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
@@ -65,7 +65,7 @@ pub struct Violation {
 
 /// Extra invariants that a scenario can enable temporarily.
 #[derive(Debug, Clone, Default)]
-pub struct Rules {
+pub struct OptionalInvariants {
     /// Whether any suspicion is a violation.
     pub no_suspicion: bool,
     /// Whether any death is a violation.
@@ -123,7 +123,7 @@ pub struct Checker {
     /// announcement.
     damaged: bool,
     /// The extra invariants currently enabled.
-    pub rules: Rules,
+    pub rules: OptionalInvariants,
     /// The first violated invariant.
     pub violation: Option<Violation>,
 }
@@ -185,7 +185,7 @@ impl Checker {
 
     /// Returns a running host and a live member of its table that it has not pinged directly since
     /// `since`.
-    pub fn not_pinged(&self, since: Duration) -> Option<(String, String)> {
+    pub fn find_unpinged_member(&self, since: Duration) -> Option<(String, String)> {
         let running = |view: &&NodeView| self.running.get(&view.name) == Some(&true);
         for view in self.views.iter().filter(running) {
             let live = view.rows.iter().filter(|(name, row)| {
@@ -212,7 +212,7 @@ impl Checker {
         view.relays = node.relays_len();
         view.conflicts = node.address_conflicts_len();
         view.transmits = 0;
-        view.queued = is_queued(node);
+        view.queued = has_queued_broadcasts(node);
         view.gossip_at = node.gossip_timer();
     }
 
@@ -238,7 +238,7 @@ impl Checker {
             }
         };
         let length = transmit.bytes.len();
-        if length > config.udp_buffer_size + OVER_BUDGET {
+        if length > config.udp_buffer_size + PACKET_BUDGET_SLACK_BYTES {
             let detail = format!("{} emits {length} bytes", view.name);
             return self.fail("P20 Go-peer safety", now, detail);
         }
@@ -253,9 +253,9 @@ impl Checker {
         }
         let relaying = node.relays_len() > view.relays;
         let relayed = node.relays_len() < view.relays && step != Step::Timeout;
-        let probing = messages.iter().any(is_probing);
+        let probing = messages.iter().any(is_probe_message);
         let mut accusation_missing = false;
-        tally.fullest_compounds += u64::from(messages.len() == PARTS_MAX);
+        tally.fullest_compounds += u64::from(messages.len() == COMPOUND_PARTS_MAX);
         for message in &messages {
             match message {
                 Message::Ping(_) if relaying => tally.pings_relayed += 1,
@@ -360,7 +360,7 @@ impl Checker {
             let detail = format!("{queued} announcements queued for {rows} rows");
             return Some(("P14 bounds", detail));
         }
-        if node.relays_len() > RELAYS_MAX {
+        if node.relays_len() > RELAYED_PINGS_MAX {
             return Some(("P14 bounds", format!("{} relays", node.relays_len())));
         }
         let score = node.health_score();
@@ -382,7 +382,7 @@ impl Checker {
             Step::Datagram { .. } => (
                 "P15 amplification",
                 // The extra 2 allow a ping for a queued probe round and one for a new suspect.
-                REPLIES_MAX + ended + repeated + checks + answered + moves + 2,
+                REPLIES_PER_DATAGRAM_MAX + ended + repeated + checks + answered + moves + 2,
             ),
             Step::Timeout => {
                 let gossip = config.gossip_messages * config.gossip_nodes;
@@ -427,7 +427,7 @@ impl Checker {
                     seen.filter(|seen| (seen.state, seen.since) == (row.state, row.state_change));
                 let most =
                     began.map_or_else(|| view.rows_len.max(node.rows_len()), |seen| seen.rows.1);
-                let (_, longest) = suspicion_span(node.config(), most);
+                let (_, longest) = suspicion_timeout_range(node.config(), most);
                 if until > row.state_change + longest {
                     return Some(("P4 refutation", format!("{} suspect too long", row.name)));
                 }
@@ -447,8 +447,11 @@ impl Checker {
             let detail = format!("{} timers for {relays} relays", node.relay_timers_len());
             return Some(("P17 timers", detail));
         }
-        let most =
-            TIMERS_OWN_MAX + REMINDERS_MAX + armed + 2 * relays + node.address_conflicts_len();
+        let most = GENERAL_TIMERS_MAX
+            + REMINDER_TIMERS_MAX
+            + armed
+            + 2 * relays
+            + node.address_conflicts_len();
         (node.timers_len() > most).then(|| ("P17 timers", format!("{} armed", node.timers_len())))
     }
 
@@ -462,7 +465,7 @@ impl Checker {
         step: Step,
     ) -> Option<(&'static str, String)> {
         let view = &mut self.views[id];
-        let (queued, at) = (is_queued(node), node.gossip_timer());
+        let (queued, at) = (has_queued_broadcasts(node), node.gossip_timer());
         let interval = node.config().gossip_interval;
         let gossips = !interval.is_zero() && node.config().gossip_nodes > 0;
         if queued && at.is_none() && gossips && node.has_live_peer() {
@@ -534,7 +537,7 @@ impl Checker {
             let own = row.name == node.config().name;
             if own {
                 self.record_forged(row.name, row.incarnation);
-                problem = problem.or_else(|| check_own(node, before.as_ref(), &new));
+                problem = problem.or_else(|| check_own_row(node, before.as_ref(), &new));
             } else {
                 problem = problem
                     .or_else(|| self.check_row(node, row.name, before.as_ref(), &new, step))
@@ -630,7 +633,7 @@ impl Checker {
 }
 
 /// Checks the change of a node's row about itself.
-fn check_own(
+fn check_own_row(
     node: &Node,
     before: Option<&ObservedRow>,
     new: &ObservedRow,
@@ -670,7 +673,7 @@ fn check_death(
     if new.state != NodeState::Dead {
         return None;
     }
-    let (mut shortest, _) = suspicion_span(node.config(), seen.rows.0);
+    let (mut shortest, _) = suspicion_timeout_range(node.config(), seen.rows.0);
     if may_be_silent {
         shortest = shortest.min(
             node.config()
@@ -689,13 +692,13 @@ fn check_death(
 }
 
 /// Returns the shortest and longest suspicion in a table of this many rows.
-pub fn suspicion_span(config: &Config, rows: usize) -> (Duration, Duration) {
+pub fn suspicion_timeout_range(config: &Config, rows: usize) -> (Duration, Duration) {
     let scale = (1000.0 * (rows.max(1) as f64).log10().max(1.0)) as u32;
     let shortest = config.probe_interval * config.suspicion_mult * scale / 1000;
     (shortest, shortest * config.suspicion_max_timeout_mult)
 }
 
-fn is_queued(node: &Node) -> bool {
+fn has_queued_broadcasts(node: &Node) -> bool {
     node.membership_queue_len() + node.user_queue_len() > 0
 }
 
@@ -704,7 +707,7 @@ fn is_live(state: NodeState) -> bool {
 }
 
 /// Whether the message belongs to a probe round or its relaying, not to gossip.
-pub fn is_probing(message: &Message) -> bool {
+pub fn is_probe_message(message: &Message) -> bool {
     use Message::{Ack, IndirectPing, Nack, Ping};
     matches!(message, Ping(_) | IndirectPing(_) | Ack(_) | Nack(_))
 }

@@ -24,7 +24,7 @@ impl Clock {
     }
 
     /// Returns the local time at `elapsed` after the start.
-    pub(super) fn at(&self, elapsed: Duration) -> Instant {
+    pub(super) fn local_time_at(&self, elapsed: Duration) -> Instant {
         let nanos = elapsed.as_nanos() as i128;
         let local = nanos * (MILLION + i128::from(self.rate_ppm)) / MILLION;
         self.origin + self.offset + Duration::from_nanos(local as u64)
@@ -53,9 +53,9 @@ mod tests {
             for nanos in [0, 1, 999, 1_000_000_007, 86_400_000_000_001] {
                 let local = origin + Duration::from_secs(7) + Duration::from_nanos(nanos);
                 let when = clock.virtual_time_of(local);
-                assert!(clock.at(when) >= local);
+                assert!(clock.local_time_at(when) >= local);
                 if let Some(before) = when.checked_sub(Duration::from_nanos(2)) {
-                    assert!(clock.at(before) < local, "{rate} {nanos}");
+                    assert!(clock.local_time_at(before) < local, "{rate} {nanos}");
                 }
             }
         }

@@ -10,14 +10,14 @@ use super::network::Network;
 use crate::node::Transmit;
 
 /// The difference between a port and its translation by a NAT.
-const NAT_BIT: u16 = 1 << 15;
+const NAT_PORT_BIT: u16 = 1 << 15;
 
 impl<A: Application> Network<A> {
     pub(super) fn send(&mut self, id: HostId, transmit: Transmit) {
         let Transmit { to, bytes } = transmit;
-        self.hosts[id].traffic.datagram(bytes.len());
+        self.hosts[id].traffic.record_datagram(bytes.len());
         self.hash_into_trace(&[4, id as u64, u64::from(crc32fast::hash(&bytes))]);
-        let behind_nat = || self.host_at((to.ip(), to.port() ^ NAT_BIT).into());
+        let behind_nat = || self.host_at((to.ip(), to.port() ^ NAT_PORT_BIT).into());
         let Some(peer) = self.host_at(to).or_else(behind_nat) else {
             match self.taps.get_mut(&to) {
                 Some(tapped) => tapped.push((self.now, bytes)),
@@ -26,22 +26,25 @@ impl<A: Application> Network<A> {
             return;
         };
         let is_translated = to != self.hosts[peer].addr;
-        if !self.links.admits(id, peer, is_translated, self.now) {
+        if !self
+            .links
+            .firewall_admits(id, peer, is_translated, self.now)
+        {
             self.tally.blocked += 1;
             return;
         }
-        if !self.survives(id, peer, bytes.len()) {
+        if !self.datagram_passes_link(id, peer, bytes.len()) {
             return;
         }
         let faults = self.faults;
         let mut from = self.hosts[id].addr;
         if self.links.expect_replies(id, peer, self.now) == Some(Firewall::Nat) {
-            from.set_port(from.port() ^ NAT_BIT);
+            from.set_port(from.port() ^ NAT_PORT_BIT);
         }
         let duplicated = self.rng.random_bool(faults.duplication);
         self.tally.duplicated += u64::from(duplicated);
         for _ in 0..1 + u32::from(duplicated) {
-            let mut delay = faults.delay(&mut self.rng);
+            let mut delay = faults.sample_delay(&mut self.rng);
             if self.rng.random_bool(faults.reordering) {
                 self.tally.reordered += 1;
                 delay += faults.reordering_delay;
@@ -49,16 +52,17 @@ impl<A: Application> Network<A> {
             let mut bytes = bytes.clone();
             if self.rng.random_bool(faults.corruption) {
                 self.tally.damaged += 1;
-                bytes = Faults::damage(&bytes, &mut self.rng);
+                bytes = Faults::corrupt_datagram(&bytes, &mut self.rng);
             }
             self.enqueue(delay, peer, Delivery::Datagram { from, bytes });
         }
     }
 
     /// Whether a datagram passes its link.
-    fn survives(&mut self, from: HostId, to: HostId, length: usize) -> bool {
+    fn datagram_passes_link(&mut self, from: HostId, to: HostId, length: usize) -> bool {
         let link = self.links.link(from, to);
-        let cut = !self.links.passes(from, to, self.now) || link.datagrams_cut_until > self.now;
+        let cut =
+            !self.links.is_reachable(from, to, self.now) || link.datagrams_cut_until > self.now;
         if cut {
             self.tally.blocked += 1;
         } else if link.mtu.is_some_and(|mtu| length > mtu) {

@@ -67,7 +67,7 @@ impl Default for Faults {
 
 impl Faults {
     /// Draws a one-way delay.
-    pub(super) fn delay(&self, rng: &mut Pcg64Mcg) -> Duration {
+    pub(super) fn sample_delay(&self, rng: &mut Pcg64Mcg) -> Duration {
         let above = self.latency_mean.saturating_sub(self.latency_min);
         // Subtracting from 1 avoids taking the logarithm of zero.
         let share = -(1.0 - rng.random::<f64>()).ln();
@@ -75,7 +75,7 @@ impl Faults {
     }
 
     /// Returns `bytes` with up to four bytes changed, or truncated.
-    pub(super) fn damage(bytes: &Bytes, rng: &mut Pcg64Mcg) -> Bytes {
+    pub(super) fn corrupt_datagram(bytes: &Bytes, rng: &mut Pcg64Mcg) -> Bytes {
         let mut damaged = bytes.to_vec();
         if damaged.is_empty() {
             return bytes.clone();
@@ -93,7 +93,7 @@ impl Faults {
 }
 
 /// Time for which a firewall passes the replies to a datagram, as in Linux.
-const REPLY_WINDOW: Duration = Duration::from_secs(30);
+const FIREWALL_REPLY_WINDOW: Duration = Duration::from_secs(30);
 
 /// A firewall that blocks new connections in one direction between two hosts. Connections in the
 /// other direction work.
@@ -145,32 +145,32 @@ impl Links {
 
     /// Starts a partition: only hosts of the same side reach each other, and the pairs of sides in
     /// `open` in that direction.
-    pub(super) fn split(&mut self, sides: Vec<u32>, open: Vec<(u32, u32)>) {
+    pub(super) fn partition(&mut self, sides: Vec<u32>, open: Vec<(u32, u32)>) {
         (self.sides, self.open) = (sides, open);
     }
 
     /// Ends the partition. Faults of single links remain.
     pub(super) fn heal(&mut self) {
-        self.split(Vec::new(), Vec::new());
+        self.partition(Vec::new(), Vec::new());
     }
 
     /// Whether traffic passes in this direction.
-    pub(super) fn passes(&self, from: HostId, to: HostId, now: Duration) -> bool {
+    pub(super) fn is_reachable(&self, from: HostId, to: HostId, now: Duration) -> bool {
         let side = |host: HostId| self.sides.get(host).copied().unwrap_or(0);
         let (a, b) = (side(from), side(to));
         (a == b || self.open.contains(&(a, b))) && self.link(from, to).cut_until <= now
     }
 
     /// Whether a connection can be opened: both directions are needed.
-    pub(super) fn connects(&self, from: HostId, to: HostId, now: Duration) -> bool {
-        self.passes(from, to, now)
-            && self.passes(to, from, now)
+    pub(super) fn can_connect(&self, from: HostId, to: HostId, now: Duration) -> bool {
+        self.is_reachable(from, to, now)
+            && self.is_reachable(to, from, now)
             && self.link(from, to).firewall.is_none()
     }
 
     /// Whether a datagram passes the firewall. `is_translated` tells whether it goes to a port of a
     /// NAT.
-    pub(super) fn admits(
+    pub(super) fn firewall_admits(
         &self,
         from: HostId,
         to: HostId,
@@ -196,7 +196,7 @@ impl Links {
         now: Duration,
     ) -> Option<Firewall> {
         let back = self.links.get_mut(&(to, from))?;
-        back.replies_until = now + REPLY_WINDOW;
+        back.replies_until = now + FIREWALL_REPLY_WINDOW;
         back.firewall
     }
 }
@@ -216,7 +216,7 @@ mod tests {
             ..Faults::default()
         };
         let mut rng = Pcg64Mcg::seed_from_u64(1);
-        let delays: Vec<Duration> = (0..10_000).map(|_| faults.delay(&mut rng)).collect();
+        let delays: Vec<Duration> = (0..10_000).map(|_| faults.sample_delay(&mut rng)).collect();
         let mean = delays.iter().sum::<Duration>() / 10_000;
         assert!(delays.iter().all(|delay| *delay >= faults.latency_min));
         assert!(delays.iter().all(|delay| *delay <= faults.latency_max));
@@ -227,20 +227,20 @@ mod tests {
             latency_max: Duration::from_millis(40),
             ..faults
         };
-        let longest = (0..1000).map(|_| capped.delay(&mut rng)).max();
+        let longest = (0..1000).map(|_| capped.sample_delay(&mut rng)).max();
         assert_eq!(longest, Some(capped.latency_max));
     }
 
     #[test]
     fn asymmetric_partition_passes_one_way() {
         let mut links = Links::default();
-        links.split(vec![0, 1, 1], vec![(0, 1)]);
+        links.partition(vec![0, 1, 1], vec![(0, 1)]);
         let now = Duration::ZERO;
-        assert!(links.passes(0, 1, now) && !links.passes(1, 0, now));
-        assert!(!links.connects(0, 1, now) && links.connects(1, 2, now));
+        assert!(links.is_reachable(0, 1, now) && !links.is_reachable(1, 0, now));
+        assert!(!links.can_connect(0, 1, now) && links.can_connect(1, 2, now));
         links.heal();
         links.link_mut(0, 1).cut_until = Duration::from_secs(1);
-        assert!(!links.passes(0, 1, now) && links.passes(1, 0, now));
-        assert!(links.passes(0, 1, Duration::from_secs(1)));
+        assert!(!links.is_reachable(0, 1, now) && links.is_reachable(1, 0, now));
+        assert!(links.is_reachable(0, 1, Duration::from_secs(1)));
     }
 }

@@ -16,7 +16,7 @@
 //! The checks are written from the wire format alone. They share no code with the `wire` module,
 //! which is far more tolerant.
 
-use Kind::{Address, Bool, Bytes, Name, Number, Text, Versions};
+use FieldType::{Address, Bool, Bytes, Name, Number, Text, Versions};
 
 use crate::node::Config;
 use crate::wire::{Message, decode_packet};
@@ -26,7 +26,7 @@ pub type Result<T> = std::result::Result<T, String>;
 
 /// Type and range of a field.
 #[derive(Debug, Clone, Copy)]
-pub enum Kind {
+pub enum FieldType {
     /// UTF-8 of at most this many bytes.
     Text(usize),
     /// UTF-8 of 1 to 255 bytes.
@@ -44,40 +44,40 @@ pub enum Kind {
 }
 
 /// Names and types of the fields of a structure, in order.
-pub type Fields = &'static [(&'static str, Kind)];
+pub type Fields = &'static [(&'static str, FieldType)];
 
-const SEQ_NO: (&str, Kind) = ("SeqNo", Number(u32::MAX));
-const INCARNATION: (&str, Kind) = ("Incarnation", Number(u32::MAX));
-const CLUSTER_NAME: (&str, Kind) = ("ClusterName", Text(255));
-const INDIRECT_PING: Fields = &[
+const SEQ_NO_FIELD: (&str, FieldType) = ("SeqNo", Number(u32::MAX));
+const INCARNATION_FIELD: (&str, FieldType) = ("Incarnation", Number(u32::MAX));
+const CLUSTER_NAME_FIELD: (&str, FieldType) = ("ClusterName", Text(255));
+const INDIRECT_PING_FIELDS: Fields = &[
     ("Nack", Bool),
     ("Node", Name),
     ("Port", Number(65_535)),
-    SEQ_NO,
+    SEQ_NO_FIELD,
     ("Target", Address),
 ];
 /// Optional fields, omitted when empty; older peers skip them.
-const SOURCE: Fields = &[
+const SOURCE_FIELDS: Fields = &[
     ("SourceAddr", Address),
     ("SourceNode", Name),
     ("SourcePort", Number(65_535)),
 ];
-const ACCUSATION: Fields = &[
-    CLUSTER_NAME,
+const FAILURE_REPORT_FIELDS: Fields = &[
+    CLUSTER_NAME_FIELD,
     ("From", Text(255)),
-    INCARNATION,
+    INCARNATION_FIELD,
     ("Node", Name),
 ];
-const ALIVE: Fields = &[
+const ALIVE_FIELDS: Fields = &[
     ("Addr", Address),
-    CLUSTER_NAME,
-    INCARNATION,
+    CLUSTER_NAME_FIELD,
+    INCARNATION_FIELD,
     ("Meta", Bytes(512)),
     ("Node", Name),
     ("Port", Number(65_535)),
     ("Vsn", Versions),
 ];
-const COMPRESS: Fields = &[("Algo", Number(0)), ("Buf", Bytes(usize::MAX))];
+const COMPRESS_FIELDS: Fields = &[("Algo", Number(0)), ("Buf", Bytes(usize::MAX))];
 
 /// Checks a datagram of a simulated node, and returns its messages.
 pub fn decode_datagram(datagram: &[u8], config: &Config) -> Result<Vec<Message>> {
@@ -103,7 +103,7 @@ pub fn decode_datagram(datagram: &[u8], config: &Config) -> Result<Vec<Message>>
 pub fn check_datagram(mut datagram: &[u8], cluster: &str) -> Result<Vec<u8>> {
     if let [12, rest @ ..] = datagram {
         datagram = rest;
-        if number(&mut datagram, 4)? != crc32fast::hash(datagram) {
+        if read_uint(&mut datagram, 4)? != crc32fast::hash(datagram) {
             return Err("wrong checksum".to_owned());
         }
     }
@@ -113,9 +113,12 @@ pub fn check_datagram(mut datagram: &[u8], cluster: &str) -> Result<Vec<u8>> {
             format!("compound of {count} parts")
         })?;
         let mut parts = rest;
-        let mut lengths = take(&mut parts, 2 * u32::from(*count))?;
+        let mut lengths = take_bytes(&mut parts, 2 * u32::from(*count))?;
         while !lengths.is_empty() {
-            check_message(take(&mut parts, number(&mut lengths, 2)?)?, cluster)?;
+            check_message(
+                take_bytes(&mut parts, read_uint(&mut lengths, 2)?)?,
+                cluster,
+            )?;
         }
         check_end(parts)?;
     } else {
@@ -129,10 +132,10 @@ pub fn decompress(message: &[u8]) -> Result<Vec<u8>> {
     let Some(mut rest) = message.strip_prefix(&[9]) else {
         return Ok(message.to_vec());
     };
-    let compressed = Structure::read(&mut rest, COMPRESS, "")?;
+    let compressed = Structure::read(&mut rest, COMPRESS_FIELDS, "")?;
     check_end(rest)?;
     weezl::decode::Decoder::new(weezl::BitOrder::Lsb, 8)
-        .decode(compressed.raw("Buf").unwrap_or_default())
+        .decode(compressed.raw_field("Buf").unwrap_or_default())
         .map_err(|error| format!("LZW: {error}"))
 }
 
@@ -140,19 +143,19 @@ pub fn decompress(message: &[u8]) -> Result<Vec<u8>> {
 pub fn check_message(message: &[u8], cluster: &str) -> Result<()> {
     let (type_id, mut rest) = message.split_first().ok_or("empty message")?;
     let fields: Fields = match type_id {
-        0 => &[("Node", Text(255)), SEQ_NO],
-        1 => INDIRECT_PING,
-        2 => &[("Payload", Bytes(512)), SEQ_NO],
-        3 | 5 => ACCUSATION,
-        4 => ALIVE,
+        0 => &[("Node", Text(255)), SEQ_NO_FIELD],
+        1 => INDIRECT_PING_FIELDS,
+        2 => &[("Payload", Bytes(512)), SEQ_NO_FIELD],
+        3 | 5 => FAILURE_REPORT_FIELDS,
+        4 => ALIVE_FIELDS,
         8 => return Ok(()),
-        11 => &[SEQ_NO],
+        11 => &[SEQ_NO_FIELD],
         other => return Err(format!("message of type {other}")),
     };
     let structure = Structure::read(&mut rest, fields, cluster)?;
-    match (type_id, structure.number("Incarnation")) {
+    match (type_id, structure.number_field("Incarnation")) {
         (4, Some(0)) => Err("alive at incarnation 0".to_owned()),
-        (3 | 5, Some(u32::MAX)) if structure.raw("From") != structure.raw("Node") => {
+        (3 | 5, Some(u32::MAX)) if structure.raw_field("From") != structure.raw_field("Node") => {
             Err("irrefutable accusation".to_owned())
         }
         _ => check_end(rest),
@@ -170,15 +173,15 @@ impl<'a> Structure<'a> {
     /// Splits a map of exactly these fields off `rest`; those of a ping's source may be in between.
     /// A cluster name must be `cluster`.
     pub fn read(rest: &mut &'a [u8], fields: Fields, cluster: &str) -> Result<Self> {
-        let marker = number(rest, 1)?;
+        let marker = read_uint(rest, 1)?;
         ensure(marker & 0xf0 == 0x80, || {
             format!("map with marker {marker:02x}")
         })?;
         let (mut structure, mut expected, mut last) = (Self::default(), fields.iter(), "");
         for _ in 0..marker & 0x0f {
-            let key = String::from_utf8_lossy(raw(rest)?);
-            let is_next = |(name, _): &&(&str, Kind)| *name == key && *name > last;
-            let optional = SOURCE.iter().find(is_next);
+            let key = String::from_utf8_lossy(read_raw_string(rest)?);
+            let is_next = |(name, _): &&(&str, FieldType)| *name == key && *name > last;
+            let optional = SOURCE_FIELDS.iter().find(is_next);
             let field = optional.or_else(|| expected.next().filter(is_next));
             let &(name, kind) = field.ok_or_else(|| format!("field {key} after {last}"))?;
             let fits = structure.read_field(rest, name, kind)?;
@@ -186,36 +189,41 @@ impl<'a> Structure<'a> {
             last = name;
         }
         ensure(expected.len() == 0, || format!("missing {expected:?}"))?;
-        match structure.raw("ClusterName") {
+        match structure.raw_field("ClusterName") {
             Some(name) if name != cluster.as_bytes() => Err("another cluster".to_owned()),
             _ => Ok(structure),
         }
     }
 
     /// Returns the value of a numeric field.
-    pub fn number(&self, name: &str) -> Option<u32> {
+    pub fn number_field(&self, name: &str) -> Option<u32> {
         Some(self.numbers.iter().find(|(key, _)| *key == name)?.1)
     }
 
-    fn raw(&self, name: &str) -> Option<&'a [u8]> {
+    fn raw_field(&self, name: &str) -> Option<&'a [u8]> {
         Some(self.raws.iter().find(|(key, _)| *key == name)?.1)
     }
 
     /// Returns whether the value is of this kind.
-    fn read_field(&mut self, rest: &mut &'a [u8], name: &'static str, kind: Kind) -> Result<bool> {
+    fn read_field(
+        &mut self,
+        rest: &mut &'a [u8],
+        name: &'static str,
+        kind: FieldType,
+    ) -> Result<bool> {
         let value = match kind {
-            Bool => return Ok(matches!(number(rest, 1)?, 0xc2 | 0xc3)),
-            Bytes(_) if rest.first() == Some(&0xc0) => return take(rest, 1).map(|_| true),
+            Bool => return Ok(matches!(read_uint(rest, 1)?, 0xc2 | 0xc3)),
+            Bytes(_) if rest.first() == Some(&0xc0) => return take_bytes(rest, 1).map(|_| true),
             Number(max) => {
-                let value = match number(rest, 1)? {
+                let value = match read_uint(rest, 1)? {
                     value @ 0..=0x7f => value,
-                    marker @ 0xcc..=0xce => number(rest, 1 << (marker - 0xcc))?,
+                    marker @ 0xcc..=0xce => read_uint(rest, 1 << (marker - 0xcc))?,
                     _ => return Ok(false),
                 };
                 self.numbers.push((name, value));
                 return Ok(value <= max);
             }
-            _ => raw(rest)?,
+            _ => read_raw_string(rest)?,
         };
         self.raws.push((name, value));
         Ok(match (kind, value) {
@@ -237,23 +245,23 @@ fn check_end(rest: &[u8]) -> Result<()> {
     ensure(rest.is_empty(), || format!("{} bytes too many", rest.len()))
 }
 
-fn take<'a>(rest: &mut &'a [u8], bytes: u32) -> Result<&'a [u8]> {
+fn take_bytes<'a>(rest: &mut &'a [u8], bytes: u32) -> Result<&'a [u8]> {
     Ok(rest.split_off(..bytes as usize).ok_or("truncated")?)
 }
 
-fn number(rest: &mut &[u8], width: u32) -> Result<u32> {
-    let bytes = take(rest, width)?.iter();
+fn read_uint(rest: &mut &[u8], width: u32) -> Result<u32> {
+    let bytes = take_bytes(rest, width)?.iter();
     Ok(bytes.fold(0, |sum, byte| sum << 8 | u32::from(*byte)))
 }
 
 /// Reads a string in one of the forms of the old specification.
-fn raw<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
-    let bytes = match number(rest, 1)? {
+fn read_raw_string<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
+    let bytes = match read_uint(rest, 1)? {
         marker @ 0xa0..=0xbf => marker & 0x1f,
-        marker @ (0xda | 0xdb) => number(rest, 2 << (marker - 0xda))?,
+        marker @ (0xda | 0xdb) => read_uint(rest, 2 << (marker - 0xda))?,
         marker => return Err(format!("string with marker {marker:02x}")),
     };
-    take(rest, bytes)
+    take_bytes(rest, bytes)
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use super::clock::Clock;
 use crate::node::{Config, Event, Node, SharedRow, StreamRequest, TcpOutcome};
 
 /// Number of datagrams that a host with a slow processor handles before its timers fire.
-pub(super) const HANDLED_BEFORE_TIMERS: usize = 64;
+pub(super) const DATAGRAMS_BEFORE_TIMERS: usize = 64;
 
 /// One side of a state exchange in transit.
 #[derive(Debug, Clone)]
@@ -90,13 +90,13 @@ pub struct Traffic {
 
 impl Traffic {
     /// Counts a datagram with this payload.
-    pub(super) fn datagram(&mut self, length: usize) {
+    pub(super) fn record_datagram(&mut self, length: usize) {
         self.datagrams += 1;
         self.datagram_bytes += length as u64 + 28;
     }
 
     /// Counts one side of a connection with this payload.
-    pub(super) fn stream(&mut self, length: usize, opened: bool) {
+    pub(super) fn record_stream(&mut self, length: usize, opened: bool) {
         self.streams += u64::from(opened);
         let segments = (length as u64).div_ceil(1448);
         self.stream_bytes += length as u64 + 40 * segments + 120;
@@ -166,7 +166,7 @@ impl<A: Application> Host<A> {
         let (Some(application), Some(node)) = (&mut self.application, &mut self.node) else {
             return Vec::new();
         };
-        application.handle_event(self.clock.at(now), event, node)
+        application.handle_event(self.clock.local_time_at(now), event, node)
     }
 
     /// The earliest deadline of node and application, on this host's clock.

@@ -60,11 +60,13 @@ mod streams;
 
 pub use self::application::Application;
 pub use self::catalogue::Catalogue;
-pub use self::checker::{Checker, Rules, Violation, is_probing, suspicion_span};
+pub use self::checker::{
+    Checker, OptionalInvariants, Violation, is_probe_message, suspicion_timeout_range,
+};
 pub use self::faults::{Faults, Firewall};
 pub use self::host::Traffic;
 pub use self::network::Network;
 pub use self::stats::Tally;
 
-/// Number of a host, in the order of [`Network::add`].
+/// Number of a host, in the order of [`Network::add_host`].
 pub type HostId = usize;

@@ -15,16 +15,16 @@ use super::catalogue::Catalogue;
 use super::checker::{Checker, Step};
 use super::clock::Clock;
 use super::faults::{Faults, Firewall, LinkFaults, Links};
-use super::host::{Delivery, HANDLED_BEFORE_TIMERS, Host, Traffic};
+use super::host::{DATAGRAMS_BEFORE_TIMERS, Delivery, Host, Traffic};
 use super::stats::Tally;
 use crate::node::{Config, ConfigError, Event, Node, SharedTable, StreamRequest};
 use crate::wire::message::NodeState;
 
 /// Interval at which a wait condition is checked.
-const CHECK_INTERVAL: Duration = Duration::from_millis(1);
+const CONDITION_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Number of datagrams that fit the socket buffer of an ordinary host.
-const INBOX_MAX: usize = 4096;
+const INBOX_DATAGRAMS_MAX: usize = 4096;
 
 /// Virtual network of hosts. `A` is the application on the hosts.
 pub struct Network<A = Catalogue> {
@@ -35,7 +35,7 @@ pub struct Network<A = Catalogue> {
     pub(super) links: Links,
     pub(super) hosts: Vec<Host<A>>,
     by_addr: BTreeMap<SocketAddr, HostId>,
-    /// Datagrams received at addresses without a host, for [`Network::tap`].
+    /// Datagrams received at addresses without a host, for [`Network::capture_datagrams_at`].
     pub(super) taps: BTreeMap<SocketAddr, Vec<(Duration, Bytes)>>,
     /// Messages in transit with their receivers, by arrival time and then by send order.
     in_flight: BTreeMap<(Duration, u64), (HostId, Delivery)>,
@@ -102,7 +102,7 @@ impl<A: Application> Network<A> {
     ///
     /// # Errors
     /// A setting out of range.
-    pub fn add(&mut self, config: Config) -> Result<HostId, ConfigError> {
+    pub fn add_host(&mut self, config: Config) -> Result<HostId, ConfigError> {
         let id = self.hosts.len();
         let addr = SocketAddr::new(config.advertise, config.port());
         self.by_addr.insert(addr, id);
@@ -119,7 +119,7 @@ impl<A: Application> Network<A> {
             reads_paused_until: Duration::ZERO,
             handling: Duration::ZERO,
             inbox: VecDeque::new(),
-            inbox_max: INBOX_MAX,
+            inbox_max: INBOX_DATAGRAMS_MAX,
             handled_since_timers: 0,
             state: Bytes::new(),
             application: None,
@@ -141,7 +141,7 @@ impl<A: Application> Network<A> {
         host.generation += 1;
         host.powered_off = false;
         config.seed = (id as u64) << 32 | host.generation ^ self.rng.random::<u64>();
-        let now = host.clock.at(self.now);
+        let now = host.clock.local_time_at(self.now);
         let node = Node::new(config, now)?;
         if let Some(checker) = &mut self.checker {
             checker.record_start(id, &host.config);
@@ -205,7 +205,7 @@ impl<A: Application> Network<A> {
 
     /// Stops a host from reading for this long while its timers continue, as on a machine without
     /// processor time for its network. Messages wait in its inbox.
-    pub fn stall(&mut self, id: HostId, time: Duration) {
+    pub fn pause_reads(&mut self, id: HostId, time: Duration) {
         let host = &mut self.hosts[id];
         host.reads_paused_until = host.reads_paused_until.max(self.now + time);
         self.reschedule(id);
@@ -221,15 +221,15 @@ impl<A: Application> Network<A> {
 
     /// Sets a host's processing time per datagram to `handling`, and its inbox capacity to
     /// `inbox_max`.
-    pub fn set_processor(&mut self, id: HostId, handling: Duration, inbox_max: usize) {
+    pub fn set_processing_limits(&mut self, id: HostId, handling: Duration, inbox_max: usize) {
         let host = &mut self.hosts[id];
-        (host.handling, host.inbox_max) = (handling, inbox_max.clamp(1, INBOX_MAX));
+        (host.handling, host.inbox_max) = (handling, inbox_max.clamp(1, INBOX_DATAGRAMS_MAX));
         self.tally.slowdowns += u64::from(!handling.is_zero());
     }
 
     /// Restores a host's default processing time and inbox capacity.
-    pub fn reset_processor(&mut self, id: HostId) {
-        self.set_processor(id, Duration::ZERO, INBOX_MAX);
+    pub fn reset_processing_limits(&mut self, id: HostId) {
+        self.set_processing_limits(id, Duration::ZERO, INBOX_DATAGRAMS_MAX);
     }
 
     /// Sets the clock of a host that is down: ahead by `offset`, and fast by `rate_ppm`.
@@ -247,28 +247,28 @@ impl<A: Application> Network<A> {
                 sides[id] = side;
             }
         }
-        self.split(sides, Vec::new());
+        self.partition_by_sides(sides, Vec::new());
     }
 
     /// Like [`Network::partition`], with the side of each host. The directions in `open`, from side
     /// to side, still pass traffic.
-    pub fn split(&mut self, sides: Vec<u32>, open: Vec<(u32, u32)>) {
+    pub fn partition_by_sides(&mut self, sides: Vec<u32>, open: Vec<(u32, u32)>) {
         self.tally.partitions += 1;
-        self.links.split(sides, open);
+        self.links.partition(sides, open);
     }
 
     /// Ends the partition.
-    pub fn heal(&mut self) {
+    pub fn heal_partition(&mut self) {
         self.links.heal();
     }
 
     /// Removes all link faults and the partition.
-    pub fn repair(&mut self) {
+    pub fn clear_link_faults(&mut self) {
         self.links = Links::default();
     }
 
     /// Blocks datagrams and streams from one host to the other for this time.
-    pub fn cut(&mut self, from: HostId, to: HostId, time: Duration) {
+    pub fn cut_link(&mut self, from: HostId, to: HostId, time: Duration) {
         let until = self.now + time;
         self.link_mut(from, to).cut_until = until;
     }
@@ -280,17 +280,17 @@ impl<A: Application> Network<A> {
     }
 
     /// Adds a firewall for traffic from one host to the other.
-    pub fn block(&mut self, from: HostId, to: HostId, firewall: Firewall) {
+    pub fn add_firewall(&mut self, from: HostId, to: HostId, firewall: Firewall) {
         self.link_mut(from, to).firewall = Some(firewall);
     }
 
     /// Whether one host can connect to the running agent of the other.
-    pub fn connects(&self, from: HostId, to: HostId) -> bool {
-        self.hosts[to].node.is_some() && self.links.connects(from, to, self.now)
+    pub fn can_connect(&self, from: HostId, to: HostId) -> bool {
+        self.hosts[to].node.is_some() && self.links.can_connect(from, to, self.now)
     }
 
     /// Drops datagrams longer than `mtu` from one host to the other.
-    pub fn limit_datagrams(&mut self, from: HostId, to: HostId, mtu: usize) {
+    pub fn set_link_mtu(&mut self, from: HostId, to: HostId, mtu: usize) {
         self.link_mut(from, to).mtu = Some(mtu);
     }
 
@@ -306,14 +306,14 @@ impl<A: Application> Network<A> {
 
     /// Sets whether events for applications are kept for [`Network::events`]. Default yes; large
     /// clusters have millions.
-    pub fn set_recording(&mut self, record: bool) {
+    pub fn set_event_recording(&mut self, record: bool) {
         self.record_events = record;
     }
 
     /// Sets whether state exchanges pass table rows directly instead of encoding and decoding them,
     /// as long as there is no application state. Default no. Intended for large clusters of one
     /// version and one cluster name, if the exchange itself is not measured.
-    pub fn set_measuring(&mut self, measuring: bool) {
+    pub fn set_skip_table_encoding(&mut self, measuring: bool) {
         self.measuring = measuring;
         self.brief = measuring;
     }
@@ -348,7 +348,7 @@ impl<A: Application> Network<A> {
         for &id in part {
             inside[id] = true;
         }
-        let rows = self.running().filter_map(|(id, node)| {
+        let rows = self.running_nodes().filter_map(|(id, node)| {
             let row = node.own_row()?;
             Some(if inside[id] { row } else { row.into_dead() })
         });
@@ -356,7 +356,7 @@ impl<A: Application> Network<A> {
         for &id in part {
             let host = &mut self.hosts[id];
             if let Some(node) = &mut host.node {
-                node.prefill_table(host.clock.at(self.now), &rows);
+                node.prefill_table(host.clock.local_time_at(self.now), &rows);
             }
         }
     }
@@ -386,7 +386,7 @@ impl<A: Application> Network<A> {
         act: impl FnOnce(&mut A, Instant, &mut Node) -> Vec<StreamRequest>,
     ) {
         let host = &mut self.hosts[id];
-        let local = host.clock.at(self.now);
+        let local = host.clock.local_time_at(self.now);
         let (Some(application), Some(node)) = (&mut host.application, &mut host.node) else {
             return;
         };
@@ -417,19 +417,19 @@ impl<A: Application> Network<A> {
     }
 
     /// Delivers a forged datagram to a host after the usual delay.
-    pub fn forge(&mut self, from: SocketAddr, to: HostId, bytes: Bytes) {
+    pub fn inject_datagram(&mut self, from: SocketAddr, to: HostId, bytes: Bytes) {
         self.tally.forged += 1;
-        let delay = self.faults.delay(&mut self.rng);
+        let delay = self.faults.sample_delay(&mut self.rng);
         self.enqueue(delay, to, Delivery::Datagram { from, bytes });
     }
 
     /// Records datagrams to an address without a host.
-    pub fn tap(&mut self, addr: SocketAddr) {
+    pub fn capture_datagrams_at(&mut self, addr: SocketAddr) {
         self.taps.insert(addr, Vec::new());
     }
 
     /// Returns the datagrams recorded at an address, with their arrival times.
-    pub fn tapped(&self, addr: SocketAddr) -> &[(Duration, Bytes)] {
+    pub fn captured_datagrams(&self, addr: SocketAddr) -> &[(Duration, Bytes)] {
         self.taps.get(&addr).map_or(&[], Vec::as_slice)
     }
 
@@ -457,7 +457,7 @@ impl<A: Application> Network<A> {
     /// Returns the event counters of the run so far.
     pub fn tally(&self) -> Tally {
         let mut tally = self.tally;
-        for (_, node) in self.running() {
+        for (_, node) in self.running_nodes() {
             tally.absorb(&Tally::from(node.counters()));
         }
         tally
@@ -485,7 +485,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Returns how often a host has started.
-    pub fn generation(&self, id: HostId) -> u64 {
+    pub fn start_count(&self, id: HostId) -> u64 {
         self.hosts[id].generation
     }
 
@@ -500,7 +500,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Hosts that are up.
-    pub fn running(&self) -> impl Iterator<Item = (HostId, &Node)> {
+    pub fn running_nodes(&self) -> impl Iterator<Item = (HostId, &Node)> {
         let hosts = self.hosts.iter().enumerate();
         hosts.filter_map(|(id, host)| Some((id, host.node.as_ref()?)))
     }
@@ -508,7 +508,7 @@ impl<A: Application> Network<A> {
     /// Whether all running hosts agree that exactly they are alive, at the same incarnations.
     pub fn converged(&self) -> bool {
         let running: BTreeMap<&str, &Node> = self
-            .running()
+            .running_nodes()
             .map(|(_, node)| (node.config().name.as_str(), node))
             .collect();
         let Some(first) = running.values().next().map(|node| node.members()) else {
@@ -526,7 +526,7 @@ impl<A: Application> Network<A> {
     /// Lets time pass.
     pub fn run_for(&mut self, time: Duration) {
         let until = self.now + time;
-        self.run_until(until, CHECK_INTERVAL, |_| false);
+        self.run_until(until, CONDITION_CHECK_INTERVAL, |_| false);
     }
 
     /// Lets time pass until `done`, for `time` at most. Returns the time it took, or `None` on a
@@ -537,7 +537,7 @@ impl<A: Application> Network<A> {
         done: impl FnMut(&Self) -> bool,
     ) -> Option<Duration> {
         let begin = self.now;
-        self.run_until(begin + time, CHECK_INTERVAL, done)
+        self.run_until(begin + time, CONDITION_CHECK_INTERVAL, done)
             .then(|| self.now - begin)
     }
 
@@ -576,7 +576,7 @@ impl<A: Application> Network<A> {
             self.now = self.now.max(next);
             if arrives {
                 if let Some((_, (to, delivery))) = self.in_flight.pop_first() {
-                    self.arrive(to, delivery);
+                    self.handle_arrival(to, delivery);
                 }
             } else if let Some((_, id)) = self.wakeups.pop_first() {
                 self.hosts[id].wakeup = None;
@@ -586,7 +586,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Handles a message that arrives at a host's socket.
-    fn arrive(&mut self, id: HostId, delivery: Delivery) {
+    fn handle_arrival(&mut self, id: HostId, delivery: Delivery) {
         let host = &mut self.hosts[id];
         if host.node.is_none() {
             self.tally.blocked += 1;
@@ -608,9 +608,9 @@ impl<A: Application> Network<A> {
             if host.busy_until > now || host.node.is_none() {
                 break;
             }
-            let local = host.clock.at(now);
+            let local = host.clock.local_time_at(now);
             let due = host.deadline().is_some_and(|deadline| deadline <= local);
-            let timers_first = due && host.handled_since_timers >= HANDLED_BEFORE_TIMERS;
+            let timers_first = due && host.handled_since_timers >= DATAGRAMS_BEFORE_TIMERS;
             let reads = !timers_first && host.reads_paused_until <= now;
             if reads && let Some(delivery) = host.inbox.pop_front() {
                 host.busy_until = now + host.handling;
@@ -631,7 +631,7 @@ impl<A: Application> Network<A> {
     /// Fires the timers of a host's application.
     fn run_application(&mut self, id: HostId) {
         let host = &mut self.hosts[id];
-        let local = host.clock.at(self.now);
+        let local = host.clock.local_time_at(self.now);
         let deadline = host.application.as_ref().and_then(A::poll_timeout);
         if deadline.is_some_and(|deadline| deadline <= local) {
             self.with_application(id, |application, now, node| {
@@ -666,7 +666,7 @@ impl<A: Application> Network<A> {
         act: impl FnOnce(&mut Node, Instant) -> T,
     ) -> Option<T> {
         let host = &mut self.hosts[id];
-        let local = host.clock.at(self.now);
+        let local = host.clock.local_time_at(self.now);
         let node = host.node.as_mut()?;
         if let Some(checker) = &mut self.checker {
             checker.begin_step(id, node);

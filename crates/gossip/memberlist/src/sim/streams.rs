@@ -24,7 +24,7 @@ impl<A: Application> Network<A> {
             StreamRequest::PushPull { to, join, full } => self.exchange(id, to, join, full),
             StreamRequest::Ping { to, ping, deadline } => self.ping(id, to, &ping, deadline),
             StreamRequest::User { to, payload } => {
-                self.hosts[id].traffic.stream(payload.len(), true);
+                self.hosts[id].traffic.record_stream(payload.len(), true);
                 if let Some(peer) = self.accepting_host(id, to)
                     && !self.rejects_stream(peer, id)
                 {
@@ -36,38 +36,40 @@ impl<A: Application> Network<A> {
     }
 
     fn ping(&mut self, id: HostId, to: SocketAddr, ping: &Ping, deadline: Instant) {
-        self.hosts[id].traffic.stream(ping.node.len() + 64, true);
+        self.hosts[id]
+            .traffic
+            .record_stream(ping.node.len() + 64, true);
         let connected = self.stream_delay();
-        let answered = connected + self.faults.delay(&mut self.rng);
+        let answered = connected + self.faults.sample_delay(&mut self.rng);
         let Some(peer) = self
             .host_at(to)
             .filter(|peer| !self.hosts[*peer].powered_off)
         else {
             return;
         };
-        if !self.links.connects(id, peer, self.now) {
+        if !self.links.can_connect(id, peer, self.now) {
             self.tally.blocked += 1;
             return;
         }
-        self.report_ping(id, ping.seq_no, TcpOutcome::Reached, connected, deadline);
+        self.report_tcp_ping(id, ping.seq_no, TcpOutcome::Reached, connected, deadline);
         // Frozen hosts accept connections but do not answer.
         let host = &self.hosts[peer];
         let answers = host.frozen_until <= self.now + answered && host.config.name == ping.node;
         if self.accepting_host(id, to).is_some() && answers && !self.rejects_stream(peer, id) {
-            self.report_ping(id, ping.seq_no, TcpOutcome::Answered, answered, deadline);
+            self.report_tcp_ping(id, ping.seq_no, TcpOutcome::Answered, answered, deadline);
         }
     }
 
     fn rejects_stream(&self, id: HostId, from: HostId) -> bool {
         let (now, from) = (
-            self.hosts[id].clock.at(self.now),
+            self.hosts[id].clock.local_time_at(self.now),
             self.hosts[from].addr.ip(),
         );
         self.node(id)
             .is_some_and(|node| node.rejects_stream(now, from))
     }
 
-    fn report_ping(
+    fn report_tcp_ping(
         &mut self,
         id: HostId,
         seq_no: u32,
@@ -76,7 +78,7 @@ impl<A: Application> Network<A> {
         deadline: Instant,
     ) {
         let host = &self.hosts[id];
-        if host.clock.at(self.now + after) < deadline {
+        if host.clock.local_time_at(self.now + after) < deadline {
             let generation = host.generation;
             let report = Delivery::TcpPing {
                 generation,
@@ -131,7 +133,7 @@ impl<A: Application> Network<A> {
             return None;
         }
         let opened = matches!(role, ExchangeRole::Initiator { .. });
-        let now = self.hosts[id].clock.at(self.now);
+        let now = self.hosts[id].clock.local_time_at(self.now);
         let brief = if join {
             None
         } else {
@@ -153,7 +155,7 @@ impl<A: Application> Network<A> {
                 node.shared_rows()
             };
             let length = rows.iter().map(SharedRow::bytes).sum::<usize>() + user_state.len();
-            host.traffic.stream(length, opened);
+            host.traffic.record_stream(length, opened);
             return Some(ExchangeData::Rows(rows, user_state));
         }
         let table = if is_brief {
@@ -163,7 +165,7 @@ impl<A: Application> Network<A> {
                 user_state,
             }
         } else {
-            let mut table = node.push_pull(join);
+            let mut table = node.local_push_pull_state(join);
             table.user_state = user_state;
             table
         };
@@ -174,7 +176,7 @@ impl<A: Application> Network<A> {
     /// table must be sent.
     fn state_without_table(&mut self, id: HostId, role: ExchangeRole<'_>) -> Option<Bytes> {
         let host = &mut self.hosts[id];
-        let now = host.clock.at(self.now);
+        let now = host.clock.local_time_at(self.now);
         let node = host.node.as_mut()?;
         let application = host.application.as_ref();
         match role {
@@ -247,7 +249,7 @@ impl<A: Application> Network<A> {
                 }
                 let role = ExchangeRole::Responder {
                     theirs: request.user_state(),
-                    brief: request.is_brief(),
+                    brief: request.omits_member_table(),
                 };
                 let reply = self.encode_own_state(id, role, join).unwrap_or_default();
                 request.take_table_comparison();
@@ -308,7 +310,7 @@ impl<A: Application> Network<A> {
         let from = self.hosts[id].addr;
         let patience = self.hosts[to].config.tcp_timeout;
         // The link may have been cut since the connection was opened.
-        let (side, delay) = if self.links.connects(to, id, self.now) {
+        let (side, delay) = if self.links.can_connect(to, id, self.now) {
             (side, self.stream_delay())
         } else {
             self.tally.blocked += 1;
@@ -325,7 +327,9 @@ impl<A: Application> Network<A> {
 
     /// Returns the host at `to`, if it accepts a connection.
     fn accepting_host(&mut self, from: HostId, to: SocketAddr) -> Option<HostId> {
-        let peer = self.host_at(to).filter(|peer| self.connects(from, *peer));
+        let peer = self
+            .host_at(to)
+            .filter(|peer| self.can_connect(from, *peer));
         if peer.is_none() {
             self.tally.blocked += 1;
             return None;
@@ -340,7 +344,7 @@ impl<A: Application> Network<A> {
         let faults = self.faults;
         let mut delay = Duration::ZERO;
         for _ in 0..3 {
-            delay += faults.delay(&mut self.rng);
+            delay += faults.sample_delay(&mut self.rng);
             if self.rng.random_bool(faults.loss) {
                 delay += Duration::from_millis(300);
             }
@@ -367,7 +371,7 @@ impl<A: Application> Host<A> {
     fn encode_table(&mut self, table: PushPull, opened: bool) -> ExchangeData {
         let message = StreamMessage::PushPull(table);
         let bytes = encode_stream(&message, &self.config.cluster_name, self.config.compression);
-        self.traffic.stream(bytes.len(), opened);
+        self.traffic.record_stream(bytes.len(), opened);
         ExchangeData::Encoded(bytes.into())
     }
 
@@ -401,7 +405,7 @@ impl DecodedExchange {
     }
 
     /// Whether the table is missing. A real table is never empty, as it includes its owner.
-    fn is_brief(&self) -> bool {
+    fn omits_member_table(&self) -> bool {
         match self {
             Self::Message(exchange) => exchange.nodes.is_empty(),
             Self::Rows(rows, ..) => rows.is_empty(),

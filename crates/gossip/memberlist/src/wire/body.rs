@@ -7,7 +7,7 @@ mod field;
 mod read;
 mod write;
 
-pub(super) use field::length;
+pub(super) use field::check_length;
 pub(super) use read::*;
 pub(super) use write::*;
 

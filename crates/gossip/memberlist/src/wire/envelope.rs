@@ -15,19 +15,19 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::error::{EncryptionProblem, LabelProblem, WireError, quote};
+use super::error::{EncryptionProblem, LabelProblem, WireError, quote_for_log};
 use super::keyring::{Key, Keyring, NONCE_BYTES, Nonce, TAG_BYTES};
 use super::limits::{LABEL_BYTES_MAX, SEALED_STREAM_BYTES_MAX};
 use super::type_id;
 
 /// Bytes an envelope adds to a datagram: version, nonce and tag.
-pub const ENVELOPE_BYTES: usize = 1 + NONCE_BYTES + TAG_BYTES;
+pub const ENVELOPE_OVERHEAD_BYTES: usize = 1 + NONCE_BYTES + TAG_BYTES;
 
 /// Bytes before the envelope of a stream: type and length.
 pub(super) const STREAM_HEADER_BYTES: usize = 5;
 
 /// Block size of the padding of version 0, in bytes.
-const BLOCK_BYTES: usize = 16;
+const PADDING_BLOCK_BYTES: usize = 16;
 
 /// The label and encryption that are added to sent messages and expected on received ones.
 #[derive(Debug, Clone)]
@@ -101,7 +101,7 @@ impl Envelope {
     /// Returns the bytes that label and encryption add to a datagram.
     pub fn packet_overhead(&self) -> usize {
         let sealed = if self.keyring.is_some() {
-            ENVELOPE_BYTES
+            ENVELOPE_OVERHEAD_BYTES
         } else {
             0
         };
@@ -123,19 +123,19 @@ impl Envelope {
         }
         let sealed = self.strip_label(datagram)?;
         let Some(keyring) = &self.keyring else {
-            if is_surely_sealed(sealed) {
+            if is_certainly_encrypted(sealed) {
                 return Err(EncryptionProblem::NotConfigured.into());
             }
             return Ok(Cow::Borrowed(sealed));
         };
-        match open(sealed, keyring, self.label.as_bytes()) {
+        match decrypt_envelope(sealed, keyring, self.label.as_bytes()) {
             Ok((message, _)) => Ok(Cow::Owned(message)),
             // The input is authentic, so it is not plaintext.
             Err(problem @ (EncryptionProblem::Padding | EncryptionProblem::Empty)) => {
                 Err(problem.into())
             }
             Err(_) if !self.verify_incoming => Ok(Cow::Borrowed(sealed)),
-            Err(_) if looks_plain(sealed) => Err(EncryptionProblem::Plaintext.into()),
+            Err(_) if looks_like_plaintext(sealed) => Err(EncryptionProblem::Plaintext.into()),
             Err(problem) => Err(problem.into()),
         }
     }
@@ -161,7 +161,7 @@ impl Envelope {
             Some(key) => {
                 let nonce = nonce().ok_or(SealError::NoNonce)?;
                 let aad = self.label.as_bytes();
-                seal(&mut out, key, &nonce, aad, message);
+                encrypt_envelope(&mut out, key, &nonce, aad, message);
             }
         }
         Ok(Cow::Owned(out))
@@ -190,7 +190,7 @@ impl Envelope {
                 Some(label) => [label, message].concat(),
             });
         };
-        let bytes = ENVELOPE_BYTES + message.len();
+        let bytes = ENVELOPE_OVERHEAD_BYTES + message.len();
         let length = u32::try_from(bytes)
             .ok()
             .filter(|_| bytes <= SEALED_STREAM_BYTES_MAX)
@@ -201,7 +201,7 @@ impl Envelope {
         out.reserve(header.len() + bytes);
         out.extend_from_slice(&header);
         let aad = self.stream_aad(length);
-        seal(&mut out, key, &nonce, &aad, &message);
+        encrypt_envelope(&mut out, key, &nonce, &aad, &message);
         Ok(out)
     }
 
@@ -233,13 +233,16 @@ impl Envelope {
             return Err(EncryptionProblem::NotConfigured.into());
         };
         let length = u32::try_from(sealed.len()).unwrap_or(u32::MAX);
-        Ok(open(sealed, keyring, &self.stream_aad(length))?)
+        Ok(decrypt_envelope(sealed, keyring, &self.stream_aad(length))?)
     }
 
     /// Returns the length of the encrypted envelope that starts a stream, after the label. Returns
     /// `None` if the stream starts with an acceptable plaintext message instead. For plaintext, one
     /// byte of `head` is enough; an envelope needs [`STREAM_HEADER_BYTES`].
-    pub(super) fn sealed_bytes(&self, head: &[u8]) -> Result<Option<SealedHead>, WireError> {
+    pub(super) fn encrypted_stream_length(
+        &self,
+        head: &[u8],
+    ) -> Result<Option<EnvelopeLength>, WireError> {
         match (head, &self.keyring) {
             ([type_id::ENCRYPT, ..], None) => Err(EncryptionProblem::NotConfigured.into()),
             ([type_id::ENCRYPT, a, b, c, d, ..], Some(_)) => {
@@ -248,12 +251,12 @@ impl Envelope {
                 if bytes > SEALED_STREAM_BYTES_MAX {
                     return Err(EncryptionProblem::TooLarge { bytes }.into());
                 }
-                if bytes < ENVELOPE_BYTES {
-                    return Err(too_short(bytes, Version::Bare).into());
+                if bytes < ENVELOPE_OVERHEAD_BYTES {
+                    return Err(too_short_error(bytes, Version::Bare).into());
                 }
-                Ok(Some(SealedHead::Bytes(bytes)))
+                Ok(Some(EnvelopeLength::Bytes(bytes)))
             }
-            ([type_id::ENCRYPT, ..], Some(_)) => Ok(Some(SealedHead::NeedMore)),
+            ([type_id::ENCRYPT, ..], Some(_)) => Ok(Some(EnvelopeLength::NeedMore)),
             (_, Some(_)) if self.verify_incoming => Err(EncryptionProblem::Plaintext.into()),
             _ => Ok(None),
         }
@@ -294,7 +297,7 @@ impl Envelope {
         } else if label.is_empty() {
             Err(LabelProblem::Missing)
         } else {
-            let found = quote(label);
+            let found = quote_for_log(label);
             Err(LabelProblem::Other { found })
         }
     }
@@ -306,7 +309,7 @@ impl Envelope {
 
 /// Length of a stream's envelope, as far as its head is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SealedHead {
+pub(super) enum EnvelopeLength {
     NeedMore,
     /// Length of the envelope after the header.
     Bytes(usize),
@@ -317,7 +320,7 @@ fn stream_header(length: u32) -> [u8; STREAM_HEADER_BYTES] {
     [type_id::ENCRYPT, a, b, c, d]
 }
 
-fn seal(out: &mut Vec<u8>, key: &Key, nonce: &Nonce, aad: &[u8], message: &[u8]) {
+fn encrypt_envelope(out: &mut Vec<u8>, key: &Key, nonce: &Nonce, aad: &[u8], message: &[u8]) {
     debug_assert!(!message.is_empty(), "Go peers crash on an empty plaintext");
     out.push(Version::Bare as u8);
     out.extend_from_slice(nonce);
@@ -328,9 +331,13 @@ fn seal(out: &mut Vec<u8>, key: &Key, nonce: &Nonce, aad: &[u8], message: &[u8])
 }
 
 /// Decrypts an envelope. Returns its content and the key.
-fn open(sealed: &[u8], keyring: &Keyring, aad: &[u8]) -> Result<(Vec<u8>, Key), EncryptionProblem> {
+fn decrypt_envelope(
+    sealed: &[u8],
+    keyring: &Keyring,
+    aad: &[u8],
+) -> Result<(Vec<u8>, Key), EncryptionProblem> {
     let version = match sealed.first() {
-        None => return Err(too_short(0, Version::Bare)),
+        None => return Err(too_short_error(0, Version::Bare)),
         Some(0) => Version::Padded,
         Some(1) => Version::Bare,
         Some(&other) => return Err(EncryptionProblem::Version(other)),
@@ -339,10 +346,10 @@ fn open(sealed: &[u8], keyring: &Keyring, aad: &[u8]) -> Result<(Vec<u8>, Key), 
         .split_first_chunk::<NONCE_BYTES>()
         .and_then(|(nonce, rest)| Some((nonce, rest.split_last_chunk::<TAG_BYTES>()?)));
     let Some((nonce, (ciphertext, tag))) = parts else {
-        return Err(too_short(sealed.len(), version));
+        return Err(too_short_error(sealed.len(), version));
     };
-    if version == Version::Padded && ciphertext.len() < BLOCK_BYTES {
-        return Err(too_short(sealed.len(), version));
+    if version == Version::Padded && ciphertext.len() < PADDING_BLOCK_BYTES {
+        return Err(too_short_error(sealed.len(), version));
     }
     let mut message = ciphertext.to_vec();
     let keys = keyring.keys();
@@ -368,7 +375,7 @@ fn strip_padding(message: &mut Vec<u8>) -> Result<(), EncryptionProblem> {
     let kept = message
         .len()
         .checked_sub(padding)
-        .filter(|_| (1..=BLOCK_BYTES).contains(&padding))
+        .filter(|_| (1..=PADDING_BLOCK_BYTES).contains(&padding))
         .ok_or(EncryptionProblem::Padding)?;
     if message[kept..]
         .iter()
@@ -380,24 +387,25 @@ fn strip_padding(message: &mut Vec<u8>) -> Result<(), EncryptionProblem> {
     Ok(())
 }
 
-fn too_short(actual: usize, version: Version) -> EncryptionProblem {
+fn too_short_error(actual: usize, version: Version) -> EncryptionProblem {
     let expected = match version {
-        Version::Bare => ENVELOPE_BYTES,
-        Version::Padded => ENVELOPE_BYTES + BLOCK_BYTES,
+        Version::Bare => ENVELOPE_OVERHEAD_BYTES,
+        Version::Padded => ENVELOPE_OVERHEAD_BYTES + PADDING_BLOCK_BYTES,
     };
     EncryptionProblem::TooShort { actual, expected }
 }
 
 /// Whether a datagram is certainly encrypted: its first byte could be a ping's type, but no msgpack
 /// map follows.
-fn is_surely_sealed(datagram: &[u8]) -> bool {
+fn is_certainly_encrypted(datagram: &[u8]) -> bool {
     let is_map = |marker| matches!(marker, 0x80..=0x8f | 0xde | 0xdf);
-    datagram.len() >= ENVELOPE_BYTES && matches!(datagram, [0 | 1, marker, ..] if !is_map(*marker))
+    datagram.len() >= ENVELOPE_OVERHEAD_BYTES
+        && matches!(datagram, [0 | 1, marker, ..] if !is_map(*marker))
 }
 
 /// Whether input that failed to decrypt looks like a plaintext message. This affects only counters
 /// and log messages.
-fn looks_plain(datagram: &[u8]) -> bool {
+fn looks_like_plaintext(datagram: &[u8]) -> bool {
     match datagram {
         // A ping: a map with the name of a Go field as its first key.
         [0 | 1, 0x80..=0x8f, 0xa1..=0xbf, b'A'..=b'Z', ..] => true,

@@ -184,7 +184,7 @@ impl WireError {
     /// Returns the error reply to a peer on a stream, if its envelope could not be read.
     /// HashiCorp's memberlist replies in exactly these cases and leaves later errors unanswered.
     /// The text never repeats input of the peer.
-    pub fn reply(&self) -> Option<&'static str> {
+    pub fn error_reply_text(&self) -> Option<&'static str> {
         match self {
             Self::Encryption(EncryptionProblem::NotConfigured) => {
                 Some("remote state is encrypted and encryption is not configured")
@@ -283,7 +283,7 @@ pub enum StreamProblem {
 }
 
 /// Formats the bytes of a peer for a log line.
-pub(super) fn quote(bytes: &[u8]) -> String {
+pub(super) fn quote_for_log(bytes: &[u8]) -> String {
     // A character has at most four bytes, so the head is always sufficient.
     let head = &bytes[..bytes.len().min(4 * QUOTE_CHARS_MAX)];
     let text = String::from_utf8_lossy(head);
@@ -305,13 +305,16 @@ mod tests {
 
     #[test]
     fn quotes_are_escaped_and_short() {
-        assert_eq!(quote(b"node-a"), "\"node-a\"");
-        assert_eq!(quote(b"a\x1b[2J\n\xff"), "\"a\\u{1b}[2J\\n\u{fffd}\"");
-        let long = quote(&[b'x'; 100_000]);
+        assert_eq!(quote_for_log(b"node-a"), "\"node-a\"");
+        assert_eq!(
+            quote_for_log(b"a\x1b[2J\n\xff"),
+            "\"a\\u{1b}[2J\\n\u{fffd}\""
+        );
+        let long = quote_for_log(&[b'x'; 100_000]);
         assert!(
             long.len() < 100 && long.ends_with("(100000 bytes)"),
             "{long}"
         );
-        assert!(quote(&[b'x'; 65]).contains("65 bytes"));
+        assert!(quote_for_log(&[b'x'; 65]).contains("65 bytes"));
     }
 }

@@ -67,7 +67,7 @@ pub struct Versions(pub [u8; 6]);
 
 impl Versions {
     /// Versions of this implementation: understands protocol 1 to 5, speaks 2, delegate version 0.
-    pub const OURS: Self = Self([1, 5, 2, 0, 0, 0]);
+    pub const SUPPORTED: Self = Self([1, 5, 2, 0, 0, 0]);
 
     /// Highest protocol version that the node understands. Optional features depend on it.
     pub fn protocol_max(self) -> u8 {
@@ -77,7 +77,7 @@ impl Versions {
 
 /// Address to which a HashiCorp requester (0.2 and later) wants its ack.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Source<Name = String> {
+pub struct ReplyAddress<Name = String> {
     /// Advertised address of the requester.
     pub addr: RawIp,
     /// Advertised port of the requester.
@@ -94,7 +94,7 @@ pub struct Ping<Name = String> {
     /// Name of the probed node; empty matches any.
     pub node: Name,
     /// Address and name of the sender, if included.
-    pub source: Option<Source<Name>>,
+    pub source: Option<ReplyAddress<Name>>,
 }
 
 impl<Name> Ping<Name> {
@@ -122,7 +122,7 @@ pub struct IndirectPing<Name = String> {
     /// Whether the requester wants a nack when the target does not answer.
     pub nack: bool,
     /// Address and name of the sender, if included.
-    pub source: Option<Source<Name>>,
+    pub source: Option<ReplyAddress<Name>>,
 }
 
 /// Response to a ping (type 2).

@@ -31,7 +31,7 @@ mod msgpack;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub use envelope::{ENVELOPE_BYTES, Envelope, SealError, StreamEncryption, StreamSide};
+pub use envelope::{ENVELOPE_OVERHEAD_BYTES, Envelope, SealError, StreamEncryption, StreamSide};
 pub use error::WireError;
 pub use keyring::{Key, Keyring, KeyringError, NONCE_BYTES, Nonce};
 pub use limits::*;

@@ -12,7 +12,7 @@
 use rmp::{Marker, decode::ValueReadError};
 use serde::de::{Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use super::error::{MsgpackProblem, quote};
+use super::error::{MsgpackProblem, quote_for_log};
 use super::limits::MSGPACK_DEPTH_MAX;
 
 /// Value of a field, limited to the types that the protocol uses.
@@ -36,7 +36,7 @@ impl Value<'_> {
             Self::Bool(value) => value.to_string(),
             Self::Unsigned(value) => value.to_string(),
             Self::Negative(value) => value.to_string(),
-            Self::Raw(bytes) => quote(bytes),
+            Self::Raw(bytes) => quote_for_log(bytes),
             Self::Other(kind) => kind.to_owned(),
         }
     }
@@ -140,7 +140,7 @@ impl<'a> Visitor<'a> for ValueVisitor {
 
 /// Result of scanning a structure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scan {
+pub(super) enum ScanProgress {
     /// The structure ends before this position.
     End(usize),
     /// The input must reach this position at least.
@@ -158,34 +158,34 @@ pub(super) struct Scanner {
 
 impl Scanner {
     /// Scans a structure that starts at `at`; the depth limit applies to its fields.
-    pub(super) fn structure(at: usize) -> Self {
+    pub(super) fn for_structure_at(at: usize) -> Self {
         let open = Vec::new();
         Self { at, open }
     }
 
     /// Continues the scan. `input` is all input so far, from its very start.
-    pub(super) fn scan(&mut self, input: &[u8]) -> Result<Scan, MsgpackProblem> {
+    pub(super) fn scan(&mut self, input: &[u8]) -> Result<ScanProgress, MsgpackProblem> {
         while let Some(&marker) = input.get(self.at) {
-            let layout = layout(marker);
-            if self.open.is_empty() && !matches!(layout, Ok((.., Unit::Pairs))) {
+            let layout = size_layout(marker);
+            if self.open.is_empty() && !matches!(layout, Ok((.., SizeUnit::Pairs))) {
                 return Err(MsgpackProblem::NotAMap(marker));
             }
             let (width, implied, unit) = layout?;
             let head_end = self.at + 1 + width;
             let Some(declared) = input.get(self.at + 1..head_end) else {
-                return Ok(Scan::Needs(head_end));
+                return Ok(ScanProgress::Needs(head_end));
             };
             let declared = declared.iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
             let count = declared + u64::from(implied);
             let (bytes, values) = match unit {
-                Unit::Bytes => (count, 0),
+                SizeUnit::Bytes => (count, 0),
                 _ if self.open.len() > MSGPACK_DEPTH_MAX => return Err(MsgpackProblem::TooDeep),
-                Unit::Values => (0, count),
-                Unit::Pairs => (0, 2 * count),
+                SizeUnit::Values => (0, count),
+                SizeUnit::Pairs => (0, 2 * count),
             };
             let end = head_end.saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX));
             if end > input.len() {
-                return Ok(Scan::Needs(end));
+                return Ok(ScanProgress::Needs(end));
             }
             self.at = end;
             if let Some(left) = self.open.last_mut() {
@@ -194,15 +194,15 @@ impl Scanner {
             self.open.push(values);
             while self.open.pop_if(|left| *left == 0).is_some() {}
             if self.open.is_empty() {
-                return Ok(Scan::End(end));
+                return Ok(ScanProgress::End(end));
             }
         }
-        Ok(Scan::Needs(self.at + 1))
+        Ok(ScanProgress::Needs(self.at + 1))
     }
 }
 
 /// Unit of the size of a value.
-enum Unit {
+enum SizeUnit {
     Bytes,
     Values,
     Pairs,
@@ -211,29 +211,29 @@ enum Unit {
 /// Returns how the size of a msgpack value is encoded: the width of the size field after `marker`,
 /// the size contained in the marker itself, and the unit of their sum. The type byte of an
 /// extension counts as part of its body.
-fn layout(marker: u8) -> Result<(usize, u8, Unit), MsgpackProblem> {
+fn size_layout(marker: u8) -> Result<(usize, u8, SizeUnit), MsgpackProblem> {
     use Marker::*;
     Ok(match Marker::from_u8(marker) {
         Reserved => return Err(MsgpackProblem::Reserved),
-        Null | False | True | FixPos(_) | FixNeg(_) => (0, 0, Unit::Bytes),
-        U8 | I8 => (0, 1, Unit::Bytes),
-        U16 | I16 => (0, 2, Unit::Bytes),
-        U32 | I32 | F32 => (0, 4, Unit::Bytes),
-        U64 | I64 | F64 => (0, 8, Unit::Bytes),
-        FixStr(bytes) => (0, bytes, Unit::Bytes),
-        Str8 | Bin8 => (1, 0, Unit::Bytes),
-        Str16 | Bin16 => (2, 0, Unit::Bytes),
-        Str32 | Bin32 => (4, 0, Unit::Bytes),
+        Null | False | True | FixPos(_) | FixNeg(_) => (0, 0, SizeUnit::Bytes),
+        U8 | I8 => (0, 1, SizeUnit::Bytes),
+        U16 | I16 => (0, 2, SizeUnit::Bytes),
+        U32 | I32 | F32 => (0, 4, SizeUnit::Bytes),
+        U64 | I64 | F64 => (0, 8, SizeUnit::Bytes),
+        FixStr(bytes) => (0, bytes, SizeUnit::Bytes),
+        Str8 | Bin8 => (1, 0, SizeUnit::Bytes),
+        Str16 | Bin16 => (2, 0, SizeUnit::Bytes),
+        Str32 | Bin32 => (4, 0, SizeUnit::Bytes),
         FixExt1 | FixExt2 | FixExt4 | FixExt8 | FixExt16 => {
-            (0, 1 + (1 << (marker - FixExt1.to_u8())), Unit::Bytes)
+            (0, 1 + (1 << (marker - FixExt1.to_u8())), SizeUnit::Bytes)
         }
-        Ext8 | Ext16 | Ext32 => (1 << (marker - Ext8.to_u8()), 1, Unit::Bytes),
-        FixArray(values) => (0, values, Unit::Values),
-        Array16 => (2, 0, Unit::Values),
-        Array32 => (4, 0, Unit::Values),
-        FixMap(pairs) => (0, pairs, Unit::Pairs),
-        Map16 => (2, 0, Unit::Pairs),
-        Map32 => (4, 0, Unit::Pairs),
+        Ext8 | Ext16 | Ext32 => (1 << (marker - Ext8.to_u8()), 1, SizeUnit::Bytes),
+        FixArray(values) => (0, values, SizeUnit::Values),
+        Array16 => (2, 0, SizeUnit::Values),
+        Array32 => (4, 0, SizeUnit::Values),
+        FixMap(pairs) => (0, pairs, SizeUnit::Pairs),
+        Map16 => (2, 0, SizeUnit::Pairs),
+        Map32 => (4, 0, SizeUnit::Pairs),
     })
 }
 
@@ -247,45 +247,45 @@ pub(super) struct Writer<'a>(pub(super) &'a mut Vec<u8>);
 impl Writer<'_> {
     /// Opens a structure of `fields` fields; all structures of the protocol have fewer than
     /// sixteen.
-    pub(super) fn map(&mut self, fields: u8) -> &mut Self {
+    pub(super) fn write_map_header(&mut self, fields: u8) -> &mut Self {
         debug_assert!((1..16).contains(&fields), "structure with {fields} fields");
         self.0.push(0x80 | fields);
         self
     }
 
-    pub(super) fn text(&mut self, key: &str, value: &str) -> &mut Self {
-        self.raw(key.as_bytes());
-        self.raw(value.as_bytes());
+    pub(super) fn write_text_field(&mut self, key: &str, value: &str) -> &mut Self {
+        self.write_raw(key.as_bytes());
+        self.write_raw(value.as_bytes());
         self
     }
 
     /// Writes nil for an empty value, as Go does for a nil slice.
-    pub(super) fn bytes(&mut self, key: &str, value: &[u8]) -> &mut Self {
-        self.raw(key.as_bytes());
+    pub(super) fn write_bytes_field(&mut self, key: &str, value: &[u8]) -> &mut Self {
+        self.write_raw(key.as_bytes());
         if value.is_empty() {
             self.0.push(0xc0);
         } else {
-            self.raw(value);
+            self.write_raw(value);
         }
         self
     }
 
-    pub(super) fn bool(&mut self, key: &str, value: bool) -> &mut Self {
-        self.raw(key.as_bytes());
+    pub(super) fn write_bool_field(&mut self, key: &str, value: bool) -> &mut Self {
+        self.write_raw(key.as_bytes());
         self.0.push(if value { 0xc3 } else { 0xc2 });
         self
     }
 
     /// Writes an integer in its shortest form, even for Go's signed fields. Every memberlist
     /// version accepts that.
-    pub(super) fn unsigned(&mut self, key: &str, value: u64) -> &mut Self {
-        self.raw(key.as_bytes());
+    pub(super) fn write_uint_field(&mut self, key: &str, value: u64) -> &mut Self {
+        self.write_raw(key.as_bytes());
         // Writing to a vector cannot fail.
         let _ = rmp::encode::write_uint(self.0, value);
         self
     }
 
-    fn raw(&mut self, value: &[u8]) {
+    fn write_raw(&mut self, value: &[u8]) {
         let length = u32::try_from(value.len()).unwrap_or(u32::MAX);
         let bytes = length.to_be_bytes();
         match length {

@@ -60,7 +60,7 @@ pub fn read_packet(
         errors: Vec::new(),
     };
     match strip_checksum(datagram) {
-        Ok(message) => opener.open(message, 0, false),
+        Ok(message) => opener.read_message(message, 0, false),
         Err(error) => opener.errors.push(error),
     }
     opener.errors
@@ -99,43 +99,43 @@ struct PacketReader<'a, Take> {
 
 impl<Take: FnMut(MessageRef<'_>)> PacketReader<'_, Take> {
     /// `depth` is the number of containers around `message`.
-    fn open(&mut self, message: &[u8], depth: usize, compressed: bool) {
+    fn read_message(&mut self, message: &[u8], depth: usize, compressed: bool) {
         if self.taken == MESSAGES_PER_PACKET_MAX {
             // Report this only once: `fail` raises `taken` above the maximum.
-            self.fail(WireError::TooManyMessages);
+            self.record_error(WireError::TooManyMessages);
         }
         if self.taken > MESSAGES_PER_PACKET_MAX {
             return;
         }
         let Some((&type_id, content)) = message.split_first() else {
-            return self.fail(WireError::EmptyMessage);
+            return self.record_error(WireError::EmptyMessage);
         };
         let container = matches!(type_id, type_id::COMPOUND | type_id::COMPRESS);
         if container && depth == CONTAINER_DEPTH_MAX || type_id == type_id::COMPRESS && compressed {
-            return self.fail(WireError::Nesting);
+            return self.record_error(WireError::Nesting);
         }
         match type_id {
-            type_id::COMPOUND => self.open_compound(content, depth, compressed),
+            type_id::COMPOUND => self.read_compound(content, depth, compressed),
             type_id::COMPRESS => match self.inflate(content) {
-                Ok(inner) => self.open(&inner, depth + 1, true),
-                Err(error) => self.fail(error),
+                Ok(inner) => self.read_message(&inner, depth + 1, true),
+                Err(error) => self.record_error(error),
             },
             _ => match decode_message(type_id, content, self.filter) {
                 Ok(message) => {
                     self.taken += 1;
                     (self.take)(message);
                 }
-                Err(error) => self.fail(error),
+                Err(error) => self.record_error(error),
             },
         }
     }
 
-    fn open_compound(&mut self, content: &[u8], depth: usize, compressed: bool) {
+    fn read_compound(&mut self, content: &[u8], depth: usize, compressed: bool) {
         let parts = content.first().map_or(0, |parts| usize::from(*parts));
         let expected = 1 + 2 * parts;
         let Some((table, mut rest)) = content.split_at_checked(expected) else {
             let actual = content.len();
-            return self.fail(WireError::CompoundTable {
+            return self.record_error(WireError::CompoundTable {
                 parts,
                 expected,
                 actual,
@@ -145,10 +145,10 @@ impl<Take: FnMut(MessageRef<'_>)> PacketReader<'_, Take> {
             let length = usize::from(u16::from_be_bytes([length[0], length[1]]));
             let Some((part, after)) = rest.split_at_checked(length) else {
                 let (lost, missing) = (parts - index, length - rest.len());
-                return self.fail(WireError::CompoundTruncated { lost, missing });
+                return self.record_error(WireError::CompoundTruncated { lost, missing });
             };
             rest = after;
-            self.open(part, depth + 1, compressed);
+            self.read_message(part, depth + 1, compressed);
         }
     }
 
@@ -157,7 +157,7 @@ impl<Take: FnMut(MessageRef<'_>)> PacketReader<'_, Take> {
         lzw::decompress(data, &mut self.inflate_budget).map_err(WireError::Compression)
     }
 
-    fn fail(&mut self, error: WireError) {
+    fn record_error(&mut self, error: WireError) {
         self.taken += 1;
         self.errors.push(error);
     }
@@ -251,12 +251,12 @@ pub(super) fn compress(message: &[u8]) -> Vec<u8> {
 
 /// Packets up to this size cannot shrink when compressed: after the compression header, too few
 /// bytes remain for the nine-bit LZW codes, even if all input bytes are equal.
-const INCOMPRESSIBLE_BYTES: usize = 22;
+const INCOMPRESSIBLE_BYTES_MAX: usize = 22;
 
 /// Packs encoded messages into one datagram.
 ///
 /// It rejects messages that Go peers would misread and enforces no other limit: the caller must
-/// keep the datagram small, see [`bytes`](Self::bytes).
+/// keep the datagram small, see [`size_bytes`](Self::size_bytes).
 #[derive(Debug, Clone, Default)]
 pub struct PacketBuilder {
     /// Length table of the compound, two bytes a part.
@@ -275,16 +275,16 @@ impl PacketBuilder {
     /// Adds a message. Returns `false` and changes nothing when a compound cannot contain it: it is
     /// empty, longer than [`COMPOUND_PART_BYTES_MAX`], or there are [`COMPOUND_PARTS_MAX`] already.
     pub fn push(&mut self, message: &[u8]) -> bool {
-        self.add(|parts| parts.extend_from_slice(message))
+        self.push_with(|parts| parts.extend_from_slice(message))
     }
 
     /// Encodes a message as [`encode_message`] does, and adds it. Returns the same as
     /// [`push`](Self::push).
-    pub fn encode(&mut self, message: &MessageRef<'_>, cluster_name: &str) -> bool {
-        self.add(|parts| write_message(parts, message, cluster_name))
+    pub fn push_message(&mut self, message: &MessageRef<'_>, cluster_name: &str) -> bool {
+        self.push_with(|parts| write_message(parts, message, cluster_name))
     }
 
-    fn add(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
+    fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let before = self.parts.len();
         write(&mut self.parts);
         match u16::try_from(self.parts.len() - before) {
@@ -312,7 +312,7 @@ impl PacketBuilder {
     /// Returns the current size of the datagram in bytes, without compression and checksum: 0
     /// without a message, the size of the message for one, otherwise that of all messages, plus 2
     /// and 2 more for each part.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         match self.len() {
             0 | 1 => self.parts.len(),
             _ => 2 + self.lengths.len() + self.parts.len(),
@@ -327,7 +327,7 @@ impl PacketBuilder {
             return Vec::new();
         }
         let crc_bytes = if crc { CRC_HEADER_BYTES } else { 0 };
-        let mut packet = Vec::with_capacity(self.bytes() + crc_bytes);
+        let mut packet = Vec::with_capacity(self.size_bytes() + crc_bytes);
         if crc {
             packet.extend_from_slice(&[type_id::CRC, 0, 0, 0, 0]);
         }
@@ -339,7 +339,7 @@ impl PacketBuilder {
         }
         packet.extend_from_slice(&self.parts);
         let plain = packet.len() - start;
-        if compress && plain > INCOMPRESSIBLE_BYTES {
+        if compress && plain > INCOMPRESSIBLE_BYTES_MAX {
             let compressed = self.compressor.compress(&packet[start..]);
             if body::compress_header_bytes(compressed.len()) + compressed.len() < plain {
                 packet.truncate(start);

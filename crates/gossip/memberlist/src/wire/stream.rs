@@ -14,13 +14,13 @@ use bytes::Bytes;
 
 use super::{
     ClusterFilter, body,
-    envelope::{Envelope, STREAM_HEADER_BYTES, SealedHead, StreamEncryption, StreamSide},
+    envelope::{Envelope, EnvelopeLength, STREAM_HEADER_BYTES, StreamEncryption, StreamSide},
     error::{LabelProblem, StreamProblem, WireError},
     keyring::Key,
     limits::{DECOMPRESSED_STREAM_BYTES_MAX, PUSH_NODE_BYTES_MIN, STREAM_BYTES_MAX},
     lzw,
     message::{PushPull, StreamMessage},
-    msgpack::{Scan, Scanner},
+    msgpack::{ScanProgress, Scanner},
     packet, type_id,
 };
 
@@ -43,7 +43,7 @@ pub struct StreamDecoder {
     buffer: Vec<u8>,
     /// The key that decrypted the stream, once the buffer holds the complete plaintext.
     opened: Option<Key>,
-    stage: Stage,
+    stage: DecodeStage,
     /// Minimum buffer length before decoding can continue.
     needed: usize,
     entries: SkippedEntries,
@@ -51,7 +51,7 @@ pub struct StreamDecoder {
 
 /// Layer at the start of the buffer.
 #[derive(Debug)]
-enum Stage {
+enum DecodeStage {
     /// The label, if there is one.
     Label,
     /// The head of an encryption envelope, if there is one.
@@ -75,19 +75,19 @@ struct SkippedEntries {
 impl StreamDecoder {
     /// Creates a decoder for a stream with neither label nor encryption.
     pub fn new(filter: ClusterFilter) -> Self {
-        Self::enveloped(filter, Envelope::default(), StreamSide::Dialling)
+        Self::with_envelope(filter, Envelope::default(), StreamSide::Dialling)
     }
 
     /// Creates a decoder for a stream that `side` writes.
-    pub fn enveloped(filter: ClusterFilter, envelope: Envelope, side: StreamSide) -> Self {
+    pub fn with_envelope(filter: ClusterFilter, envelope: Envelope, side: StreamSide) -> Self {
         Self {
             filter,
             envelope,
             buffer: Vec::new(),
             opened: None,
             stage: match side {
-                StreamSide::Dialling => Stage::Label,
-                StreamSide::Accepting => Stage::Envelope,
+                StreamSide::Dialling => DecodeStage::Label,
+                StreamSide::Accepting => DecodeStage::Envelope,
             },
             needed: 1,
             entries: SkippedEntries::default(),
@@ -101,12 +101,12 @@ impl StreamDecoder {
     /// The stream must be closed; its content is lost. Never returned for bytes that could still
     /// become a message.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<StreamProgress, WireError> {
-        if matches!(self.stage, Stage::Ended) {
+        if matches!(self.stage, DecodeStage::Ended) {
             return Err(WireError::Stream(StreamProblem::Ended));
         }
         let progress = self.advance(bytes);
         if !matches!(progress, Ok(StreamProgress::NeedMore)) {
-            self.stage = Stage::Ended;
+            self.stage = DecodeStage::Ended;
             self.buffer = Vec::new();
         }
         progress
@@ -129,14 +129,16 @@ impl StreamDecoder {
     /// Returns how many bytes are missing before the next decoding step of a compressed or
     /// encrypted message. That step may decrypt or decompress it, which is slow. `None` if no such
     /// message is being read.
-    pub fn missing_to_open(&self) -> Option<usize> {
+    pub fn bytes_until_slow_decode(&self) -> Option<usize> {
         match self.stage {
-            Stage::Sealed(_) | Stage::Compressed(_) => {
+            DecodeStage::Sealed(_) | DecodeStage::Compressed(_) => {
                 Some(self.needed.saturating_sub(self.buffer.len()))
             }
-            Stage::Label | Stage::Envelope | Stage::Start | Stage::Message(_) | Stage::Ended => {
-                None
-            }
+            DecodeStage::Label
+            | DecodeStage::Envelope
+            | DecodeStage::Start
+            | DecodeStage::Message(_)
+            | DecodeStage::Ended => None,
         }
     }
 
@@ -172,45 +174,49 @@ impl StreamDecoder {
                 return Ok(StreamProgress::NeedMore);
             }
             let needed = match &mut self.stage {
-                Stage::Label => match self.strip_label()? {
+                DecodeStage::Label => match self.strip_label()? {
                     Some(needed) => needed,
                     None => {
-                        self.stage = Stage::Envelope;
+                        self.stage = DecodeStage::Envelope;
                         1
                     }
                 },
-                Stage::Envelope => match self.envelope.sealed_bytes(&self.buffer)? {
-                    None => {
-                        self.stage = Stage::Start;
-                        continue;
+                DecodeStage::Envelope => {
+                    match self.envelope.encrypted_stream_length(&self.buffer)? {
+                        None => {
+                            self.stage = DecodeStage::Start;
+                            continue;
+                        }
+                        Some(EnvelopeLength::NeedMore) => STREAM_HEADER_BYTES,
+                        Some(EnvelopeLength::Bytes(bytes)) => {
+                            self.stage = DecodeStage::Sealed(bytes);
+                            STREAM_HEADER_BYTES + bytes
+                        }
                     }
-                    Some(SealedHead::NeedMore) => STREAM_HEADER_BYTES,
-                    Some(SealedHead::Bytes(bytes)) => {
-                        self.stage = Stage::Sealed(bytes);
-                        STREAM_HEADER_BYTES + bytes
-                    }
-                },
-                Stage::Sealed(bytes) => {
+                }
+                DecodeStage::Sealed(bytes) => {
                     let sealed = &self.buffer[STREAM_HEADER_BYTES..][..*bytes];
                     let (content, key) = self.envelope.open_stream(sealed)?;
                     self.buffer = content;
                     self.opened = Some(key);
-                    self.stage = Stage::Start;
+                    self.stage = DecodeStage::Start;
                     1
                 }
-                Stage::Start => {
+                DecodeStage::Start => {
                     self.stage = match self.buffer[0] {
                         type_id::LABEL => return Err(LabelProblem::Second.into()),
-                        type_id::COMPRESS => Stage::Compressed(Scanner::structure(1)),
-                        type_id => Stage::Message(Reader::new(type_id)?),
+                        type_id::COMPRESS => DecodeStage::Compressed(Scanner::for_structure_at(1)),
+                        type_id => DecodeStage::Message(Reader::new(type_id)?),
                     };
                     continue;
                 }
-                Stage::Compressed(scanner) => match scan(scanner, &self.buffer, "compress")? {
-                    Scan::Needs(needed) => needed,
-                    Scan::End(end) => return self.decode_compressed(end),
-                },
-                Stage::Message(reader) => {
+                DecodeStage::Compressed(scanner) => {
+                    match scan(scanner, &self.buffer, "compress")? {
+                        ScanProgress::Needs(needed) => needed,
+                        ScanProgress::End(end) => return self.decode_compressed(end),
+                    }
+                }
+                DecodeStage::Message(reader) => {
                     match reader.read(&self.buffer, &self.filter, &mut self.entries)? {
                         ReadProgress::Message(message) => {
                             return Ok(StreamProgress::Complete(message));
@@ -218,7 +224,7 @@ impl StreamDecoder {
                         ReadProgress::Needs(needed) => needed,
                     }
                 }
-                Stage::Ended => return Err(WireError::Stream(StreamProblem::Ended)),
+                DecodeStage::Ended => return Err(WireError::Stream(StreamProblem::Ended)),
             };
             if needed > STREAM_BYTES_MAX {
                 return Err(too_large_error());
@@ -271,7 +277,11 @@ fn too_large_error() -> WireError {
     })
 }
 
-fn scan(scanner: &mut Scanner, input: &[u8], structure: &'static str) -> Result<Scan, WireError> {
+fn scan(
+    scanner: &mut Scanner,
+    input: &[u8],
+    structure: &'static str,
+) -> Result<ScanProgress, WireError> {
     scanner
         .scan(input)
         .map_err(|problem| WireError::Msgpack { structure, problem })
@@ -280,7 +290,7 @@ fn scan(scanner: &mut Scanner, input: &[u8], structure: &'static str) -> Result<
 /// Incremental reader for an uncompressed message.
 #[derive(Debug)]
 struct Reader {
-    part: Part,
+    part: MessagePart,
     scanner: Scanner,
     /// Start of the current part.
     at: usize,
@@ -289,7 +299,7 @@ struct Reader {
 }
 
 #[derive(Debug)]
-enum Part {
+enum MessagePart {
     /// The first, or only, structure of the message with this type.
     Head(u8),
     /// The entries of a push/pull, then `user_state_bytes`.
@@ -316,8 +326,8 @@ impl Reader {
         match type_id {
             type_id::PING | type_id::ACK | type_id::PUSH_PULL | type_id::USER | type_id::ERROR => {
                 Ok(Self {
-                    part: Part::Head(type_id),
-                    scanner: Scanner::structure(1),
+                    part: MessagePart::Head(type_id),
+                    scanner: Scanner::for_structure_at(1),
                     at: 1,
                     bytes_total: None,
                 })
@@ -335,11 +345,11 @@ impl Reader {
     ) -> Result<ReadProgress, WireError> {
         loop {
             match &mut self.part {
-                Part::Head(type_id) => {
+                MessagePart::Head(type_id) => {
                     let type_id = *type_id;
-                    let end = match scan(&mut self.scanner, input, head_structure(type_id))? {
-                        Scan::End(end) => end,
-                        Scan::Needs(needed) => return Ok(ReadProgress::Needs(needed)),
+                    let end = match scan(&mut self.scanner, input, first_structure_name(type_id))? {
+                        ScanProgress::End(end) => end,
+                        ScanProgress::Needs(needed) => return Ok(ReadProgress::Needs(needed)),
                     };
                     let head = &input[self.at..end];
                     self.at = end;
@@ -347,20 +357,20 @@ impl Reader {
                         return Ok(ReadProgress::Message(message));
                     }
                 }
-                Part::Entries {
+                MessagePart::Entries {
                     left: 0,
                     user_state_bytes,
                     table,
                 } => {
-                    self.part = Part::Content {
+                    self.part = MessagePart::Content {
                         bytes: *user_state_bytes,
                         table: Some(std::mem::take(table)),
                     };
                 }
-                Part::Entries { left, table, .. } => {
+                MessagePart::Entries { left, table, .. } => {
                     let end = match scan(&mut self.scanner, input, "pushNodeState")? {
-                        Scan::End(end) => end,
-                        Scan::Needs(needed) => return Ok(ReadProgress::Needs(needed)),
+                        ScanProgress::End(end) => end,
+                        ScanProgress::Needs(needed) => return Ok(ReadProgress::Needs(needed)),
                     };
                     match body::decode_push_node(&input[self.at..end]) {
                         Ok(node) => table.nodes.push(node),
@@ -371,9 +381,9 @@ impl Reader {
                     }
                     *left -= 1;
                     self.at = end;
-                    self.scanner = Scanner::structure(end);
+                    self.scanner = Scanner::for_structure_at(end);
                 }
-                Part::Content { bytes, table } => {
+                MessagePart::Content { bytes, table } => {
                     let Some(content) = input[self.at..].get(..*bytes) else {
                         return Ok(ReadProgress::Needs(self.at + *bytes));
                     };
@@ -405,7 +415,7 @@ impl Reader {
             type_id::ACK => {
                 return body::decode_ack(head).map(|m| Some(StreamMessage::Ack(m.into_owned())));
             }
-            type_id::USER => Part::Content {
+            type_id::USER => MessagePart::Content {
                 bytes: body::decode_user_header(head)?,
                 table: None,
             },
@@ -413,10 +423,10 @@ impl Reader {
                 let header = body::decode_push_pull_header(head, filter)?;
                 if let Some(total) = self.bytes_total {
                     let max = (total - self.at) / PUSH_NODE_BYTES_MIN;
-                    body::length("Nodes", header.nodes as i64, max)?;
+                    body::check_length("Nodes", header.nodes as i64, max)?;
                 }
-                self.scanner = Scanner::structure(self.at);
-                Part::Entries {
+                self.scanner = Scanner::for_structure_at(self.at);
+                MessagePart::Entries {
                     left: header.nodes,
                     user_state_bytes: header.user_state_bytes,
                     table: PushPull {
@@ -432,7 +442,7 @@ impl Reader {
 }
 
 /// Returns the name of the structure that follows the type byte, for errors.
-fn head_structure(type_id: u8) -> &'static str {
+fn first_structure_name(type_id: u8) -> &'static str {
     match type_id {
         type_id::PING => "ping",
         type_id::ACK => "ackResp",

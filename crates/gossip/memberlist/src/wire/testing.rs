@@ -57,7 +57,7 @@ pub(crate) fn alive_at(name: &str, addr: SocketAddr, incarnation: u32) -> Alive 
         addr: addr.ip().into(),
         port: addr.port(),
         meta: Bytes::new(),
-        versions: Versions::OURS,
+        versions: Versions::SUPPORTED,
     }
 }
 
@@ -89,9 +89,9 @@ pub(crate) fn indirect(seq_no: u32, id: u8, nack: bool) -> Message {
     Message::IndirectPing(relay_request(seq_no, id, nack))
 }
 
-pub(crate) fn source(addr: SocketAddr, node: &str) -> Option<Source> {
+pub(crate) fn source(addr: SocketAddr, node: &str) -> Option<ReplyAddress> {
     let (addr, port, node) = (addr.ip().into(), addr.port(), node.to_owned());
-    Some(Source { addr, port, node })
+    Some(ReplyAddress { addr, port, node })
 }
 
 pub(crate) fn ack(seq_no: u32) -> Message {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use memberlist::node::Node;
-use memberlist::sim::{Catalogue, Faults, HostId, Rules, suspicion_span};
+use memberlist::sim::{Catalogue, Faults, HostId, OptionalInvariants, suspicion_timeout_range};
 use memberlist::wire::encode_message;
 use memberlist::wire::message::{Alive, FailureReport, Message, NodeState, RawIp, Versions};
 use rand::RngExt;
@@ -169,7 +169,7 @@ impl ScenarioRun {
         let incarnation = self.incarnation(accused);
         for other in self.live() {
             // No refutation and no other accuser may interfere.
-            self.network.cut(other, hearer, 2 * SECOND);
+            self.network.cut_link(other, hearer, 2 * SECOND);
         }
         self.run_for(3 * Faults::default().latency_max)?;
         let mut deadlines = Vec::new();
@@ -243,9 +243,9 @@ impl ScenarioRun {
         let incarnation = self.incarnation(victim);
         self.network.crash(victim);
         self.await_death(victim)?;
-        self.set_rules(Rules {
+        self.set_rules(OptionalInvariants {
             gone: BTreeSet::from([name(victim)]),
-            ..Rules::default()
+            ..OptionalInvariants::default()
         });
         let live = self.live();
         let all_dead = all_observe(&self.network, &live, victim, |state| {
@@ -305,10 +305,10 @@ impl ScenarioRun {
 
     fn leave(&mut self) -> CheckResult {
         let leaver = self.pick();
-        self.set_rules(Rules {
+        self.set_rules(OptionalInvariants {
             no_suspicion: true,
             leaver: Some(name(leaver)),
-            ..Rules::default()
+            ..OptionalInvariants::default()
         });
         self.network.with_node(leaver, Node::leave);
         self.network.tally_mut().leaves += 1;
@@ -321,10 +321,10 @@ impl ScenarioRun {
                 .is_some_and(|node| !node.leave_pending())
         })?;
         self.network.crash(leaver);
-        self.set_rules(Rules {
+        self.set_rules(OptionalInvariants {
             no_suspicion: true,
             gone: BTreeSet::from([name(leaver)]),
-            ..Rules::default()
+            ..OptionalInvariants::default()
         });
         self.await_reaping(leaver)
     }
@@ -334,8 +334,8 @@ impl ScenarioRun {
         let other = self.pick_other(one);
         let time = self.two_cycles();
         self.forbid_suspicion();
-        self.network.cut(one, other, time);
-        self.network.cut(other, one, time);
+        self.network.cut_link(one, other, time);
+        self.network.cut_link(other, one, time);
         let before = self.network.tally();
         self.run_for(time)?;
         let after = self.network.tally();
@@ -418,7 +418,7 @@ impl ScenarioRun {
         let before = suspicions(self);
         let time = 8 * SECOND;
         for other in self.live() {
-            self.network.cut(other, sleeper, time);
+            self.network.cut_link(other, sleeper, time);
         }
         self.network.pause(sleeper, time);
         self.run_for(time + 5 * latency)?;
@@ -475,7 +475,7 @@ impl ScenarioRun {
             return self.restart_one();
         };
         self.network.crash(mover);
-        let moves = self.network.generation(mover) as u8;
+        let moves = self.network.start_count(mover) as u8;
         self.network.move_host(mover, address(mover, moves));
         self.restart(mover);
         self.converge("P5 convergence after a move", self.convergence_bound())
@@ -486,7 +486,7 @@ impl ScenarioRun {
         self.forbid_death();
         self.split_in_two();
         self.run_for(time)?;
-        self.network.heal();
+        self.network.heal_partition();
         self.converge(
             "P4 refutation",
             15 * SECOND + self.options.config.push_pull_interval,
@@ -495,7 +495,7 @@ impl ScenarioRun {
 
     fn long_partition(&mut self) -> CheckResult {
         self.partition_until_reaped(Duration::ZERO)?;
-        self.network.heal();
+        self.network.heal_partition();
         self.converge("P6 partition healing", HEALING_DURATION_MAX)
     }
 
@@ -512,7 +512,7 @@ impl ScenarioRun {
         }
         let time = Duration::from_secs(self.rng.random_range(0..600));
         self.partition_until_reaped(time)?;
-        self.network.heal();
+        self.network.heal_partition();
         self.converge("P6 partition healing", HEALING_DURATION_MAX)
     }
 
@@ -554,7 +554,7 @@ impl ScenarioRun {
         for id in &live[..cut] {
             sides[*id] = 1;
         }
-        self.network.split(sides.clone(), Vec::new());
+        self.network.partition_by_sides(sides.clone(), Vec::new());
         sides
     }
 
@@ -589,7 +589,7 @@ impl ScenarioRun {
         config.advertise = address(id, 250);
         self.forbid_suspicion();
         let before = self.network.tally().conflicts;
-        let added = self.network.add(config);
+        let added = self.network.add_host(config);
         debug_assert_eq!(added, Ok(id), "settings that were valid once");
         self.network.join(id, target);
         self.run_for(10 * SECOND)?;
@@ -634,23 +634,23 @@ impl ScenarioRun {
             let detail = format!("{refused} of {sent} irrefutable accusations were refused");
             return Err(("P4 refutation", detail));
         }
-        self.set_rules(Rules::default());
+        self.set_rules(OptionalInvariants::default());
         let far = 1 << 30;
         self.forge(accused, &suspect(accused, far, "accuser"));
         self.await_refutation("P4 refutation", accused, far, 15 * SECOND)
     }
 
     pub(super) fn forbid_suspicion(&mut self) {
-        self.set_rules(Rules {
+        self.set_rules(OptionalInvariants {
             no_suspicion: true,
-            ..Rules::default()
+            ..OptionalInvariants::default()
         });
     }
 
     fn forbid_death(&mut self) {
-        self.set_rules(Rules {
+        self.set_rules(OptionalInvariants {
             no_death: true,
-            ..Rules::default()
+            ..OptionalInvariants::default()
         });
     }
 
@@ -680,7 +680,7 @@ impl ScenarioRun {
     }
 
     pub(super) fn shortest_suspicion(&self) -> Duration {
-        suspicion_span(&self.options.config, self.live().len()).0
+        suspicion_timeout_range(&self.options.config, self.live().len()).0
     }
 
     fn alive(&self, about: HostId, incarnation: u32) -> Message {
@@ -690,7 +690,7 @@ impl ScenarioRun {
             addr: RawIp::from(self.network.addr(about).ip()),
             port: self.network.addr(about).port(),
             meta: Bytes::new(),
-            versions: Versions::OURS,
+            versions: Versions::SUPPORTED,
         })
     }
 }

@@ -94,22 +94,22 @@ impl ScenarioRun {
                 self.write(id, &key, padding);
             }
             NemesisAction::Partition => self.begin_partition(),
-            NemesisAction::Heal => self.network.heal(),
+            NemesisAction::Heal => self.network.heal_partition(),
             NemesisAction::Cut => {
                 let time = seconds(self, 20.0);
                 let both = self.rng.random_bool(0.5);
                 if self.rng.random_bool(0.5) {
                     self.network.cut_datagrams(id, other, time);
                 } else {
-                    self.network.cut(id, other, time);
+                    self.network.cut_link(id, other, time);
                 }
                 if both {
-                    self.network.cut(other, id, time);
+                    self.network.cut_link(other, id, time);
                 }
             }
             NemesisAction::MtuHole => {
                 let mtu = self.rng.random_range(60..600);
-                self.network.limit_datagrams(id, other, mtu);
+                self.network.set_link_mtu(id, other, mtu);
             }
             NemesisAction::Freeze => {
                 let time = seconds(self, 25.0);
@@ -118,9 +118,9 @@ impl ScenarioRun {
             NemesisAction::SlowDown => {
                 let handling = Duration::from_micros(self.rng.random_range(100..60_000));
                 let inbox = self.rng.random_range(1..100);
-                self.network.set_processor(id, handling, inbox);
+                self.network.set_processing_limits(id, handling, inbox);
             }
-            NemesisAction::SpeedUp => self.network.reset_processor(id),
+            NemesisAction::SpeedUp => self.network.reset_processing_limits(id),
             NemesisAction::Crash => self.network.crash(id),
             NemesisAction::Restart => self.restart_crashed_host(false),
             NemesisAction::Move => self.restart_crashed_host(true),
@@ -146,7 +146,7 @@ impl ScenarioRun {
         } else {
             Vec::new()
         };
-        self.network.split(side_of, open);
+        self.network.partition_by_sides(side_of, open);
     }
 
     fn restart_crashed_host(&mut self, elsewhere: bool) {
@@ -157,7 +157,7 @@ impl ScenarioRun {
         let Some(&id) = down.choose(&mut self.rng) else {
             return;
         };
-        let generation = self.network.generation(id);
+        let generation = self.network.start_count(id);
         if elsewhere && id >= SEEDS && generation < u64::from(MOVES_MAX) {
             self.network.move_host(id, address(id, generation as u8));
         }
@@ -211,7 +211,7 @@ impl ScenarioRun {
                     addr: RawIp::from(at),
                     port: 7946,
                     meta: Bytes::from_static(b"forged"),
-                    versions: Versions::OURS,
+                    versions: Versions::SUPPORTED,
                 })
             }
             _ => {

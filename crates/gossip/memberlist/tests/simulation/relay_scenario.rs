@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use memberlist::sim::{HostId, go_sidecar, is_probing};
+use memberlist::sim::{HostId, go_sidecar, is_probe_message};
 use memberlist::wire::message::{Ack, IndirectPing, Message, Nack, Ping, RawIp};
 use memberlist::wire::{PacketBuilder, encode_message};
 
@@ -66,15 +66,15 @@ impl ScenarioRun {
         for message in messages {
             packet.push(&encode_message(message, &cluster));
         }
-        self.network.tap(forged_source());
+        self.network.capture_datagrams_at(forged_source());
         self.forge_bytes(to, Bytes::from(packet.finish(false, false)));
         // Relays expire after the timeout.
         self.run_for(self.options.config.probe_timeout.mul_f64(1.1))?;
         let mut replies = Vec::new();
-        for (_, datagram) in self.network.tapped(forged_source()) {
+        for (_, datagram) in self.network.captured_datagrams(forged_source()) {
             let decoded = go_sidecar::decode_datagram(datagram, &self.options.config)
                 .map_err(|problem| (NAME, problem))?;
-            replies.extend(decoded.into_iter().filter(is_probing));
+            replies.extend(decoded.into_iter().filter(is_probe_message));
         }
         if replies == expected {
             return Ok(());

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use memberlist::node::Node;
 use memberlist::sim::{
-    Catalogue, Checker, Faults, HostId, Network, Rules, Tally, Violation, suspicion_span,
+    Catalogue, Checker, Faults, HostId, Network, OptionalInvariants, Tally, Violation,
+    suspicion_timeout_range,
 };
 use memberlist::wire::encode_message;
 use memberlist::wire::message::{Message, NodeState};
@@ -79,7 +80,7 @@ impl Scenario {
     pub(super) fn run(self) -> Report {
         let mut network = Network::new(self.seed, Instant::now());
         network.set_checker(Checker::new(self.options.damages()));
-        network.set_recording(false);
+        network.set_event_recording(false);
         network.set_omit_tables(self.options.brief);
         let mut run = ScenarioRun {
             network,
@@ -138,7 +139,7 @@ impl ScenarioRun {
         for fault_scenario in self.options.fault_scenarios.clone() {
             self.log(&format!("drill {fault_scenario:?}"));
             self.run_fault_scenario(fault_scenario)?;
-            self.set_rules(Rules::default());
+            self.set_rules(OptionalInvariants::default());
             self.repair_all();
             // A probe round that began in the fault scenario may still fail.
             let config = &self.options.config;
@@ -159,7 +160,7 @@ impl ScenarioRun {
             if id >= hosts {
                 config.cluster_name = "elsewhere".to_owned();
             }
-            let added = self.network.add(config);
+            let added = self.network.add_host(config);
             debug_assert_eq!(added, Ok(id), "the drawn settings are valid");
             let skew = self.options.clock_rate_ppm;
             if skew != 0 {
@@ -227,9 +228,9 @@ impl ScenarioRun {
     /// half.
     pub(super) fn repair_all(&mut self) {
         self.network.set_faults(Faults::default());
-        self.network.repair();
+        self.network.clear_link_faults();
         for id in 0..self.network.hosts_len() {
-            self.network.reset_processor(id);
+            self.network.reset_processing_limits(id);
             self.network.resume(id);
         }
         for (id, _) in std::mem::take(&mut self.left) {
@@ -298,7 +299,7 @@ impl ScenarioRun {
     pub(super) fn convergence_bound(&self) -> Duration {
         let config = &self.options.config;
         let hosts = self.options.hosts as u32 + 2;
-        let (_, suspicion) = suspicion_span(config, 2 * self.options.hosts);
+        let (_, suspicion) = suspicion_timeout_range(config, 2 * self.options.hosts);
         let cycle = config.probe_interval * config.awareness_max_multiplier * hosts;
         let exchanges = config.push_pull_interval * (3 + hosts.ilog2());
         let settle = config.gossip_to_the_dead + config.dead_node_reclaim;
@@ -344,9 +345,9 @@ impl ScenarioRun {
         self.forbid_suspicion();
         let begin = self.network.elapsed();
         self.run_for(self.two_cycles())?;
-        self.set_rules(Rules::default());
+        self.set_rules(OptionalInvariants::default());
         let skipped = self.network.checker();
-        match skipped.and_then(|checker| checker.not_pinged(begin)) {
+        match skipped.and_then(|checker| checker.find_unpinged_member(begin)) {
             Some((prober, member)) => Err((
                 "P1 completeness",
                 format!("{prober} does not probe {member}"),
@@ -369,7 +370,7 @@ impl ScenarioRun {
             return Err(("P20 Go-peer safety", detail));
         }
         for (key, (author, generation, stamp)) in &self.written {
-            if self.network.generation(*author) != *generation
+            if self.network.start_count(*author) != *generation
                 || self.network.node(*author).is_none()
             {
                 continue;
@@ -385,7 +386,7 @@ impl ScenarioRun {
         Ok(())
     }
 
-    pub(super) fn set_rules(&mut self, rules: Rules) {
+    pub(super) fn set_rules(&mut self, rules: OptionalInvariants) {
         if let Some(checker) = self.network.checker_mut() {
             checker.rules = rules;
         }
@@ -395,11 +396,11 @@ impl ScenarioRun {
     /// record's version.
     pub(super) fn write(&mut self, id: HostId, key: &str, padding: usize) -> u64 {
         self.stamp += 1;
-        let record = Catalogue::record(key, self.stamp, padding);
+        let record = Catalogue::encode_record(key, self.stamp, padding);
         if let Some(catalogue) = self.network.application_mut(id) {
             catalogue.merge(&record);
         }
-        let version = (id, self.network.generation(id), self.stamp);
+        let version = (id, self.network.start_count(id), self.stamp);
         self.written.insert(key.to_owned(), version);
         self.network.tally_mut().writes += 1;
         self.network
@@ -418,12 +419,13 @@ impl ScenarioRun {
             }
         }
         let bytes = encode_message(message, &self.options.config.cluster_name);
-        self.network.forge(forged_source(), to, bytes.into());
+        self.network
+            .inject_datagram(forged_source(), to, bytes.into());
     }
 
     /// Like [`ScenarioRun::forge`], with raw bytes.
     pub(super) fn forge_bytes(&mut self, to: HostId, bytes: Bytes) {
-        self.network.forge(forged_source(), to, bytes);
+        self.network.inject_datagram(forged_source(), to, bytes);
     }
 
     pub(super) fn incarnation(&self, id: HostId) -> u32 {

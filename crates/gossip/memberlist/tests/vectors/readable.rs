@@ -1,7 +1,7 @@
 //! Conversion of messages to the readable form of the vectors' `decoded`. User payloads are opaque
 //! to the codec; they are decoded here so that every byte of them is compared.
 
-use memberlist::wire::{Message, NodeState, Ping, PushNode, RawIp, Source, StreamMessage};
+use memberlist::wire::{Message, NodeState, Ping, PushNode, RawIp, ReplyAddress, StreamMessage};
 use serde_json::{Map, Value, json};
 
 /// Converts a message of a datagram. `cluster` is the name that alive, suspect and dead must have
@@ -95,7 +95,7 @@ fn ping_fields(ping: &Ping) -> Value {
     fields
 }
 
-fn add_source(fields: &mut Value, source: Option<&Source>) {
+fn add_source(fields: &mut Value, source: Option<&ReplyAddress>) {
     if let Some(source) = source {
         fields["SourceAddr"] = addr(source.addr);
         fields["SourceNode"] = source.node.clone().into();

@@ -19,7 +19,7 @@ pub(super) struct Axis {
 impl Axis {
     /// A linear axis from 0 to at least `high`, in steps of 1, 2 or 5 times a power of ten.
     pub(super) fn linear(high: f64, label: fn(f64) -> String) -> Self {
-        let high = bounded(high);
+        let high = clamp_to_axis_range(high);
         let step = (0..)
             .flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10_f64.powi(power)))
             .find(|step| step * f64::from(STEPS_MAX) >= high)
@@ -34,8 +34,8 @@ impl Axis {
 
     /// A logarithmic axis with the powers of ten around `low` and `high`. It begins at 1 or above.
     pub(super) fn logarithmic(low: f64, high: f64, label: fn(f64) -> String) -> Self {
-        let first = bounded(low).log10().floor() as i32;
-        let last = (bounded(high).log10().ceil() as i32).max(first + 1);
+        let first = clamp_to_axis_range(low).log10().floor() as i32;
+        let last = (clamp_to_axis_range(high).log10().ceil() as i32).max(first + 1);
         Self {
             ticks: (first..=last).map(|power| 10_f64.powi(power)).collect(),
             label,
@@ -52,7 +52,7 @@ impl Axis {
     }
 }
 
-fn bounded(value: f64) -> f64 {
+fn clamp_to_axis_range(value: f64) -> f64 {
     if value > 1.0 {
         value.min(VALUE_MAX)
     } else {
@@ -63,11 +63,11 @@ fn bounded(value: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::units::millis;
+    use crate::units::format_millis;
 
     #[test]
     fn linear_axis_has_round_ticks_and_ends_at_one() {
-        let axis = Axis::linear(7_300.0, millis);
+        let axis = Axis::linear(7_300.0, format_millis);
         assert_eq!(axis.ticks, [0.0, 2_000.0, 4_000.0, 6_000.0, 8_000.0]);
         let positions = [4_000.0, 1e9, -1.0].map(|value| axis.position(value));
         assert_eq!(positions, [0.5, 1.0, 0.0]);
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn logarithmic_axis_has_equal_decades() {
-        let axis = Axis::logarithmic(25.0, 150.0, millis);
+        let axis = Axis::logarithmic(25.0, 150.0, format_millis);
         assert_eq!(axis.ticks, [10.0, 100.0, 1_000.0]);
         let positions = [0.0, 100.0, 1_000.0].map(|value| axis.position(value));
         assert_eq!(positions, [0.0, 0.5, 1.0]);
@@ -85,9 +85,9 @@ mod tests {
     fn odd_ranges_make_an_axis_with_few_ticks() {
         for high in [0.0, -5.0, f64::NAN, f64::INFINITY, 1e-300, 1e300] {
             for axis in [
-                Axis::linear(high, millis),
-                Axis::logarithmic(1.0, high, millis),
-                Axis::logarithmic(high, 1.0, millis),
+                Axis::linear(high, format_millis),
+                Axis::logarithmic(1.0, high, format_millis),
+                Axis::logarithmic(high, 1.0, format_millis),
             ] {
                 for value in [f64::NAN, 0.0, high, f64::MAX] {
                     let position = axis.position(value);

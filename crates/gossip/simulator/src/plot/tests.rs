@@ -106,7 +106,7 @@ fn unescape(text: &str) -> Result<String, String> {
 }
 
 fn texts(report: &Report) -> Vec<String> {
-    let elements = parse(&svg(report)).unwrap();
+    let elements = parse(&render_svg(report)).unwrap();
     let texts = elements.into_iter().filter(|(name, _)| name == "text");
     texts.map(|(_, text)| text).collect()
 }
@@ -217,11 +217,11 @@ fn long_run_is_drawn_with_bounded_points_that_keep_every_peak() {
         })
         .collect();
     report.traffic[54_321].bytes_per_host_per_s.max = 9_876.5;
-    let points = peaks(&report.traffic, |load| load.max);
+    let points = downsample_to_peaks(&report.traffic, |load| load.max);
     assert!(points.len() <= POINTS_MAX, "{}", points.len());
     assert!(points.iter().any(|(_, rate)| *rate == 9_876.5));
     assert_eq!(points.last().unwrap().0, 99_999.0);
-    assert!(svg(&report).len() < 100_000);
+    assert!(render_svg(&report).len() < 100_000);
     assert!(has(&texts(&report), "100000 s"));
 }
 
@@ -247,7 +247,7 @@ proptest! {
         if let Some(spread) = &mut report.spread {
             spread.curve = vec![CurvePoint { ms: numbers[9], share }];
         }
-        let document = svg(&report);
+        let document = render_svg(&report);
         prop_assert!(parse(&document).is_ok(), "{:?} in {document}", parse(&document));
         for word in ["NaN", "inf"] {
             prop_assert!(!document.contains(word), "{word} in {document}");

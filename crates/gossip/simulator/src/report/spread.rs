@@ -12,7 +12,7 @@ use super::{CurvePoint, Quantiles, SlowestChange, Spread};
 pub(super) const CHANGES_MAX: usize = 4_096;
 
 /// Width of the linear buckets in nanoseconds: 0.1 ms, fine enough for the delay of a network.
-const LINEAR_NS: u64 = 100_000;
+const LINEAR_BUCKET_WIDTH_NS: u64 = 100_000;
 /// Number of linear buckets: up to 100 ms. Each later edge is 1 % above the previous one.
 const LINEAR_BUCKETS: u64 = 1_000;
 /// Upper edge of the finite buckets, in nanoseconds: a day. Longer delays share the last bucket.
@@ -20,13 +20,13 @@ const BUCKET_EDGE_MAX_NS: u64 = 24 * 3600 * 1_000_000_000;
 
 /// Thins out the curve: a new point replaces the previous one unless its time is at least this
 /// factor above the point before that.
-const CURVE_STEP: f64 = 1.02;
+const CURVE_POINT_TIME_RATIO: f64 = 1.02;
 /// Shares, in thousandths, that always have a point on the curve, at the first time they are
 /// reached.
-const CURVE_MARKS: [u64; 3] = [500, 990, 999];
+const CURVE_SHARES_PER_MILLE: [u64; 3] = [500, 990, 999];
 
 /// Upper edge of each bucket, in nanoseconds.
-static EDGES_NS: LazyLock<Vec<u64>> = LazyLock::new(edges_ns);
+static BUCKET_EDGES_NS: LazyLock<Vec<u64>> = LazyLock::new(bucket_edges_ns);
 
 /// Records changes and their arrivals. Times are virtual, since the start of the run; arrivals may
 /// be recorded in any order.
@@ -34,9 +34,9 @@ static EDGES_NS: LazyLock<Vec<u64>> = LazyLock::new(edges_ns);
 pub struct SpreadRecorder {
     hosts_to_reach: u64,
     /// Time and arrivals of each change, by its number.
-    changes: Vec<(Duration, Delays)>,
+    changes: Vec<(Duration, DelayHistogram)>,
     /// Arrivals of all changes together.
-    all: Delays,
+    all: DelayHistogram,
 }
 
 impl SpreadRecorder {
@@ -46,7 +46,7 @@ impl SpreadRecorder {
         Self {
             hosts_to_reach: hosts_to_reach.into(),
             changes: Vec::new(),
-            all: Delays::default(),
+            all: DelayHistogram::default(),
         }
     }
 
@@ -55,7 +55,7 @@ impl SpreadRecorder {
     pub fn record_change(&mut self, at: Duration) -> Option<usize> {
         let number = self.changes.len();
         (number < CHANGES_MAX).then(|| {
-            self.changes.push((at, Delays::default()));
+            self.changes.push((at, DelayHistogram::default()));
             number
         })
     }
@@ -78,7 +78,7 @@ impl SpreadRecorder {
 
     /// Returns the spread of the recorded changes; `None` if there are none.
     pub fn spread(&self) -> Option<Spread> {
-        let slowest_change = self.slowest()?;
+        let slowest_change = self.slowest_change()?;
         let pairs = self.hosts_to_reach * self.changes.len() as u64;
         let mut everywhere_ns: Vec<u64> = (self.changes.iter())
             .filter(|(_, delays)| delays.count == self.hosts_to_reach)
@@ -100,15 +100,15 @@ impl SpreadRecorder {
         })
     }
 
-    fn slowest(&self) -> Option<SlowestChange> {
+    fn slowest_change(&self) -> Option<SlowestChange> {
         let half = self.hosts_to_reach.div_ceil(2);
         let (number, delays, half_ns) = (self.changes.iter().enumerate())
             .map(|(number, (_, delays))| (number, delays, delays.delay_at_rank_ns(half)))
             .max_by_key(|(_, delays, half_ns)| (half_ns.unwrap_or(u64::MAX), delays.max_ns))?;
         Some(SlowestChange {
             change: number,
-            p50_ms: half_ns.map(ms),
-            last_ms: (delays.count > 0).then(|| ms(delays.max_ns)),
+            p50_ms: half_ns.map(ns_to_ms),
+            last_ms: (delays.count > 0).then(|| ns_to_ms(delays.max_ns)),
             missing: self.hosts_to_reach - delays.count,
         })
     }
@@ -116,16 +116,16 @@ impl SpreadRecorder {
 
 /// Histogram of the delays between a change and its arrivals.
 #[derive(Debug, Default)]
-struct Delays {
+struct DelayHistogram {
     count: u64,
     max_ns: u64,
     /// Number of delays by bucket, up to the last non-empty one.
     buckets: Vec<u32>,
 }
 
-impl Delays {
+impl DelayHistogram {
     fn record(&mut self, delay_ns: u64) {
-        let bucket = EDGES_NS.partition_point(|edge| *edge < delay_ns);
+        let bucket = BUCKET_EDGES_NS.partition_point(|edge| *edge < delay_ns);
         if self.buckets.len() <= bucket {
             self.buckets.resize(bucket + 1, 0);
         }
@@ -142,29 +142,33 @@ impl Delays {
             seen += u64::from(*count);
             seen >= rank
         })?;
-        Some(self.max_ns.min(EDGES_NS[bucket]))
+        Some(self.max_ns.min(BUCKET_EDGES_NS[bucket]))
     }
 
     /// Returns the share of `pairs` that have arrived, by delay.
     fn curve(&self, pairs: u64) -> Vec<CurvePoint> {
         let point = |ns, arrived: u64| CurvePoint {
-            ms: ms(ns),
+            ms: ns_to_ms(ns),
             share: arrived as f64 / pairs as f64,
         };
-        let marks = CURVE_MARKS.map(|mark| (mark * pairs).div_ceil(1_000));
+        let marks = CURVE_SHARES_PER_MILLE.map(|mark| (mark * pairs).div_ceil(1_000));
         let mut points = Vec::new();
         let mut arrived = 0;
         let mut last_is_mark = true;
         for (bucket, &count) in (self.buckets.iter().enumerate()).filter(|(_, count)| **count > 0) {
             if points.is_empty() {
-                let before_ns = bucket.checked_sub(1).map_or(0, |before| EDGES_NS[before]);
+                let before_ns = bucket
+                    .checked_sub(1)
+                    .map_or(0, |before| BUCKET_EDGES_NS[before]);
                 points.push(point(before_ns, 0));
             }
             let ranks = arrived + 1..=arrived + u64::from(count);
             arrived = *ranks.end();
-            let next = point(self.max_ns.min(EDGES_NS[bucket]), arrived);
+            let next = point(self.max_ns.min(BUCKET_EDGES_NS[bucket]), arrived);
             match points.as_mut_slice() {
-                [.., before, last] if !last_is_mark && next.ms < before.ms * CURVE_STEP => {
+                [.., before, last]
+                    if !last_is_mark && next.ms < before.ms * CURVE_POINT_TIME_RATIO =>
+                {
                     *last = next;
                 }
                 _ => points.push(next),
@@ -176,9 +180,11 @@ impl Delays {
 }
 
 /// Returns the upper edge of each bucket; the last one is unlimited.
-fn edges_ns() -> Vec<u64> {
-    let mut edges: Vec<u64> = (1..=LINEAR_BUCKETS).map(|n| n * LINEAR_NS).collect();
-    let mut edge = LINEAR_BUCKETS * LINEAR_NS;
+fn bucket_edges_ns() -> Vec<u64> {
+    let mut edges: Vec<u64> = (1..=LINEAR_BUCKETS)
+        .map(|n| n * LINEAR_BUCKET_WIDTH_NS)
+        .collect();
+    let mut edge = LINEAR_BUCKETS * LINEAR_BUCKET_WIDTH_NS;
     while edge < BUCKET_EDGE_MAX_NS {
         edge += edge / 100;
         edges.push(edge);
@@ -190,7 +196,7 @@ fn edges_ns() -> Vec<u64> {
 /// Returns quantiles of `count` values by nearest rank, in milliseconds. `of_rank` returns the
 /// value of a rank, from 1, in nanoseconds.
 fn quantiles(count: u64, of_rank: impl Fn(u64) -> Option<u64>) -> Option<Quantiles> {
-    let at = |thousandths: u64| of_rank((count * thousandths).div_ceil(1_000).max(1)).map(ms);
+    let at = |thousandths: u64| of_rank((count * thousandths).div_ceil(1_000).max(1)).map(ns_to_ms);
     Some(Quantiles {
         p50: at(500)?,
         p90: at(900)?,
@@ -200,6 +206,6 @@ fn quantiles(count: u64, of_rank: impl Fn(u64) -> Option<u64>) -> Option<Quantil
     })
 }
 
-fn ms(ns: u64) -> f64 {
+fn ns_to_ms(ns: u64) -> f64 {
     ns as f64 / 1e6
 }

@@ -303,7 +303,7 @@ fn json_has_the_fields_in_order() {
           }
         }
     "#]]
-    .assert_eq(&report.json());
+    .assert_eq(&report.to_json());
 }
 
 proptest! {

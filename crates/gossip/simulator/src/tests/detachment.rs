@@ -11,7 +11,7 @@ use cluster_state::{
     attachment_state::Attachment,
     detached::{
         Action, AttachmentContext, AttachmentMachine, Peer, ProbeCounts, TestPurpose, change_feed,
-        source_selection::{Candidate, Candidates, SourceSelector},
+        source_selection::{SourceCandidate, SourceCandidates, SourceSelector},
     },
     reachability::{REPORT_TIMEOUT, ReachReport, Tester},
     sync::anti_entropy::{FeedPosition, MessageHeader},
@@ -20,7 +20,7 @@ use memberlist::{node::StreamRequest, sim::HostId};
 use rand_pcg::Pcg64Mcg;
 
 use super::machines::Machines;
-use crate::simulated_cluster::name;
+use crate::simulated_cluster::host_name;
 
 /// Time until a connection fails.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -34,7 +34,7 @@ pub(super) struct Tasks {
     reports: Vec<(Instant, Peer, TestPurpose, Option<ReachReport>)>,
     unreaching: Vec<SocketAddr>,
     choice: SourceSelector,
-    source: Option<Candidate>,
+    source: Option<SourceCandidate>,
     position: FeedPosition,
     fetch_at: Instant,
     current_until: Instant,
@@ -105,14 +105,14 @@ impl Tasks {
 
     fn connect(&self, machines: &Machines, address: SocketAddr) -> Option<HostId> {
         let peer = machines.network.host_at(address);
-        peer.filter(|peer| machines.network.connects(self.id, *peer))
+        peer.filter(|peer| machines.network.can_connect(self.id, *peer))
     }
 
     fn ask(&self, machines: &Machines, peer: &Peer) -> (Duration, Option<ReachReport>) {
         let Some(peer) = self.connect(machines, peer.address) else {
             return (REPORT_TIMEOUT, None);
         };
-        let (delay, error) = match machines.network.connects(peer, self.id) {
+        let (delay, error) = match machines.network.can_connect(peer, self.id) {
             true => (Duration::ZERO, None),
             false => (CONNECT_TIMEOUT, Some("no answer".to_owned())),
         };
@@ -122,9 +122,9 @@ impl Tasks {
         (delay, Some(ReachReport::new(address, error, Some(tester))))
     }
 
-    fn candidates(&self, machines: &Machines) -> Candidates {
+    fn candidates(&self, machines: &Machines) -> SourceCandidates {
         let members = machines.network.node(self.id).unwrap().members();
-        Candidates::new(&name(self.id), &members, &self.unreaching)
+        SourceCandidates::new(&host_name(self.id), &members, &self.unreaching)
     }
 
     fn follow(&mut self, machines: &mut Machines, rng: &mut Pcg64Mcg) {
@@ -169,10 +169,10 @@ impl Tasks {
         let header =
             MessageHeader::from_snapshot(catalog, machines.clock.epoch.plus(network.elapsed()));
         let news = change_feed::build_update(None, catalog, position).encode(&header);
-        let table = network.node(source)?.table_for_copy();
+        let table = network.node(source)?.push_pull_for_detached_peer();
         network.with_node(self.id, |node, now| {
             node.admit_reply(now, address, &table).ok()?;
-            Some(node.copy_table(now, table.nodes))
+            Some(node.apply_fetched_table(now, table.nodes))
         })??;
         let attachment = self.decision.attachment();
         network.with_application(self.id, |host, now, node| {

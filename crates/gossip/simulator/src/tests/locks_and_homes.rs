@@ -19,7 +19,7 @@ use rand_pcg::Pcg64Mcg;
 use routes::{Router, View};
 
 use super::{SECOND, machines::Machines, pick, seeds};
-use crate::simulated_cluster::{instance, name};
+use crate::simulated_cluster::{host_name, initial_instance};
 
 /// Resolution of timers and delays.
 const STEP: Duration = Duration::from_millis(100);
@@ -141,9 +141,9 @@ impl LockSimulation {
         id: HostId,
         event: F,
     ) -> impl FnOnce(&mut Self, T) + use<T, F> {
-        let generation = self.machines.network.generation(id);
+        let generation = self.machines.network.start_count(id);
         move |world, value| {
-            if world.agents[id].is_ok() && world.machines.network.generation(id) == generation {
+            if world.agents[id].is_ok() && world.machines.network.start_count(id) == generation {
                 event(world, value);
             }
         }
@@ -177,7 +177,7 @@ impl LockSimulation {
         self.machines.start(id, &seeds, 0);
         self.agents[id] = Ok(Agent {
             router: Router::default(),
-            view: Arc::new(View::empty(&name(id), "default")),
+            view: Arc::new(View::empty(&host_name(id), "default")),
             members: Arc::default(),
             members_version: None,
         });
@@ -187,10 +187,10 @@ impl LockSimulation {
             .chain((id == self.database_host).then_some(DATABASE));
         let epoch = self.machines.clock.epoch;
         let services = names.enumerate().map(|(number, name)| {
-            let mut service = instance(id, number, epoch);
+            let mut service = initial_instance(id, number, epoch);
             service.name = name.to_owned();
             service.traits.set_project("db");
-            service.traits.set_data();
+            service.traits.set_has_data();
             service
         });
         self.machines
@@ -234,7 +234,9 @@ impl LockSimulation {
             &sides,
         );
         self.is_divided |= is_partition;
-        self.machines.network.split(sides.clone(), Vec::new());
+        self.machines
+            .network
+            .partition_by_sides(sides.clone(), Vec::new());
         self.sides = sides;
     }
 
@@ -292,7 +294,7 @@ impl LockSimulation {
         };
         agent.router.set_host(&host);
         agent.view = Arc::new(View {
-            routes: Arc::new(agent.router.follow(catalog).clone()),
+            routes: Arc::new(agent.router.apply_snapshot(catalog).clone()),
             host: Arc::new(host),
             is_routing,
             ..View::from_snapshot(catalog.clone())

@@ -13,7 +13,7 @@ use memberlist::sim::{Faults, HostId, Network};
 use super::SECOND;
 use crate::{
     host::{HostSettings, SimulatedHost, WallClock},
-    simulated_cluster::{instance, name},
+    simulated_cluster::{host_name, initial_instance},
     watch::SpreadWatch,
 };
 
@@ -33,17 +33,17 @@ impl Machines {
             ahead_ns: 0,
         };
         let mut network = Network::with_applications(seed, clock.start);
-        network.set_recording(false);
+        network.set_event_recording(false);
         network.set_faults(Faults {
             loss,
             ..Faults::default()
         });
         for id in 0..count {
-            let mut config = Network::config(name(id), id);
-            config.membership = has_identities.then_some(member_meta::MEMBERSHIP);
+            let mut config = Network::config(host_name(id), id);
+            config.membership = has_identities.then_some(member_meta::MEMBERSHIP_CODEC);
             config.lazy_push = Some(member_meta::is_agent);
             config.compression = false;
-            network.add(config).unwrap();
+            network.add_host(config).unwrap();
             network.crash(id);
         }
         Self {
@@ -74,11 +74,11 @@ impl Machines {
         let mut members = KnownMembers::new(
             "default",
             &Vec::from_iter(setting),
-            &name(id),
+            &host_name(id),
             self.network.addr(id).ip(),
         );
         if let Some(previous) = &self.stored[id] {
-            members.inherit(previous);
+            members.inherit_from(previous);
         }
         let mut meta = MemberMeta::new("default");
         meta.membership = Some(members.membership());
@@ -94,7 +94,7 @@ impl Machines {
             watch,
         };
         let replica = Replica::new(
-            &name(id),
+            &host_name(id),
             "default",
             [],
             Now {
@@ -102,11 +102,11 @@ impl Machines {
                 monotonic: clock.start,
             },
         );
-        let host = SimulatedHost::established(
+        let host = SimulatedHost::new_established_member(
             settings,
             replica,
             (0..instances)
-                .map(|number| instance(id, number, clock.epoch))
+                .map(|number| initial_instance(id, number, clock.epoch))
                 .collect(),
             clock.start,
         );
@@ -114,7 +114,7 @@ impl Machines {
         self.network.restart(id).unwrap();
         self.network.with_node(id, |node, now| {
             node.set_seeds(now, &seeds);
-            node.add_lost(now, members.lost());
+            node.add_lost_members(now, members.lost_members());
         });
         self.stored[id] = Some(members);
     }

@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_pcg::Pcg64Mcg;
 
 use super::{SECOND, detachment::Tasks, machines::Machines, seeds};
-use crate::simulated_cluster::name;
+use crate::simulated_cluster::host_name;
 
 const STEP: Duration = Duration::from_millis(100);
 /// Time from the repair until all hosts are one cluster.
@@ -133,8 +133,8 @@ impl Site {
             };
             match firewall {
                 _ if !is_closed => continue,
-                Some(firewall) => self.machines.network.block(from, to, firewall),
-                None => self.machines.network.cut(from, to, 3600 * SECOND),
+                Some(firewall) => self.machines.network.add_firewall(from, to, firewall),
+                None => self.machines.network.cut_link(from, to, 3600 * SECOND),
             }
             self.note(&format!("{from} to {to} closes: {firewall:?}"));
         }
@@ -146,7 +146,9 @@ impl Site {
         let uses = self
             .pairs()
             .filter(|(_, server)| self.instances[*server] > 0);
-        Vec::from_iter(uses.filter(|&(a, b)| network.connects(a, b) && network.connects(b, a)))
+        Vec::from_iter(
+            uses.filter(|&(a, b)| network.can_connect(a, b) && network.can_connect(b, a)),
+        )
     }
 
     fn check(&self, uses: &[Use]) -> Result<(), String> {
@@ -157,8 +159,8 @@ impl Site {
                 .application(client)
                 .unwrap()
                 .snapshot();
-            let host = catalog.hosts.get(name(server).as_str());
-            if host.is_none_or(|host| host.live().next().is_none()) {
+            let host = catalog.hosts.get(host_name(server).as_str());
+            if host.is_none_or(|host| host.live_records().next().is_none()) {
                 let view = self.machines.view(client);
                 return Err(format!("{client} lacks the service of {server}: {view:?}"));
             }
@@ -182,8 +184,8 @@ impl Site {
     }
 
     fn check_whole(&self) -> Result<(), String> {
-        let running = || self.machines.network.running();
-        let names = BTreeSet::from_iter(running().map(|(id, _)| name(id)));
+        let running = || self.machines.network.running_nodes();
+        let names = BTreeSet::from_iter(running().map(|(id, _)| host_name(id)));
         for (id, node) in running() {
             let [members, _] = self.machines.view(id).unwrap();
             if members != names || node.is_detached() {
@@ -197,7 +199,7 @@ impl Site {
     /// from `limit` on.
     fn repair(&mut self, limit: Duration) -> Result<Duration, String> {
         self.note("repair");
-        self.machines.network.repair();
+        self.machines.network.clear_link_faults();
         let (mut elapsed, mut took) = (Duration::ZERO, Duration::ZERO);
         while elapsed < limit + 10 * SECOND {
             self.step();
@@ -283,7 +285,9 @@ fn detached_hosts_find_each_other_after_the_loss_of_their_member() {
         site.start_all().unwrap();
         site.repair(5 * SECOND).unwrap();
         for (from, to) in site.pairs().filter(|(_, to)| *to != 0) {
-            site.machines.network.block(from, to, Firewall::Stateless);
+            site.machines
+                .network
+                .add_firewall(from, to, Firewall::Stateless);
         }
         site.keep(&[], 180 * SECOND).unwrap();
         let attachments = [1, 2].map(|id| site.attachment(id));
@@ -300,11 +304,15 @@ fn detached_hosts_find_each_other_after_the_loss_of_their_member() {
             site.start(1);
             site.start(2);
         }
-        site.machines.network.repair();
+        site.machines.network.clear_link_faults();
         site.keep(&[], 10 * SECOND).unwrap();
         for (id, other) in [(1, 2), (2, 1)] {
             let [members, _] = site.machines.view(id).unwrap();
-            assert!(members.contains(&name(other)), "{seed}: {:?}", site.log);
+            assert!(
+                members.contains(&host_name(other)),
+                "{seed}: {:?}",
+                site.log
+            );
         }
     }
 }
@@ -319,7 +327,7 @@ fn hosts_that_join_a_seed_that_cannot_connect_out_use_each_other() {
         for id in [1, 2] {
             site.machines
                 .network
-                .block(0, id, FIREWALLS[seed as usize % 3]);
+                .add_firewall(0, id, FIREWALLS[seed as usize % 3]);
             site.keep_up_to(&[], 200).unwrap();
             site.start(id);
         }

@@ -14,7 +14,7 @@ use rand::{
 use rand_pcg::Pcg64Mcg;
 
 use super::{CALM, SECOND, machines::Machines, seeds};
-use crate::simulated_cluster::name;
+use crate::simulated_cluster::host_name;
 
 const HOSTS: usize = 12;
 /// Hosts below this number can be seeds: even ones in cluster 0, odd ones in cluster 1.
@@ -116,8 +116,13 @@ impl Site {
     fn pass(&mut self, time: Duration) -> Result<(), String> {
         let end = self.machines.network.elapsed() + time;
         let residents = || (0..HOSTS).filter(|id| Some(*id) != self.traveller);
-        let foreign = [0, 1]
-            .map(|home| Vec::from_iter(residents().filter(|id| self.home[*id] != home).map(name)));
+        let foreign = [0, 1].map(|home| {
+            Vec::from_iter(
+                residents()
+                    .filter(|id| self.home[*id] != home)
+                    .map(host_name),
+            )
+        });
         while self.machines.network.elapsed() < end {
             self.machines
                 .network
@@ -156,14 +161,14 @@ impl Site {
     }
 
     fn expect_whole(&self) -> Result<(), String> {
-        for (id, node) in self.machines.network.running() {
+        for (id, node) in self.machines.network.running_nodes() {
             let peers = || {
                 self.machines
                     .network
-                    .running()
+                    .running_nodes()
                     .filter(|(other, _)| self.home[*other] == self.home[id])
             };
-            let expected: BTreeSet<String> = peers().map(|(other, _)| name(other)).collect();
+            let expected: BTreeSet<String> = peers().map(|(other, _)| host_name(other)).collect();
             let view = self.machines.view(id).unwrap();
             let has_identity = node.cluster().is_some() == node.config().membership.is_some();
             if !has_identity
@@ -180,7 +185,7 @@ impl Site {
     }
 
     fn settle(&mut self) -> Result<(), String> {
-        self.machines.network.heal();
+        self.machines.network.heal_partition();
         let end = self.machines.network.elapsed() + CALM;
         self.pass(10 * SECOND)?;
         while self.expect_whole().is_err() && self.machines.network.elapsed() < end {
@@ -191,7 +196,7 @@ impl Site {
 
     fn partition(&mut self) {
         let sides = (0..HOSTS).map(|_| self.rng.random_range(0..2)).collect();
-        self.machines.network.split(sides, Vec::new());
+        self.machines.network.partition_by_sides(sides, Vec::new());
     }
 
     fn start_all(&mut self) -> Result<(), String> {

@@ -8,7 +8,7 @@ use ipnet::Ipv4Net;
 use net::resolver::Resolver;
 
 /// Name of Docker's bridge network driver.
-pub(super) const BRIDGE: &str = "bridge";
+pub(super) const BRIDGE_DRIVER: &str = "bridge";
 
 /// The bridge networks of a Docker daemon.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,23 +29,23 @@ pub async fn bridge_networks(
     resolver: &Resolver,
     timeout: Duration,
 ) -> Result<BridgeNetworks, EngineError> {
-    with_timeout(timeout, list(endpoint, resolver)).await
+    with_timeout(timeout, list_bridge_networks(endpoint, resolver)).await
 }
 
-async fn list(
+async fn list_bridge_networks(
     endpoint: &EngineEndpoint,
     resolver: &Resolver,
 ) -> Result<BridgeNetworks, EngineError> {
     let mut client = DockerClient::new(endpoint.clone(), resolver.clone());
-    client.negotiate().await?;
+    client.negotiate_api_version().await?;
     let networks = client.networks().await?;
     let bridges = networks
         .iter()
-        .filter(|network| network.driver == BRIDGE && !network.is_internal);
+        .filter(|network| network.driver == BRIDGE_DRIVER && !network.is_internal);
     let subnets = bridges.flat_map(|network| network.subnets());
     let mut subnets: Vec<Ipv4Net> = subnets.filter_map(|subnet| subnet.parse().ok()).collect();
     subnets.sort_unstable();
-    let listed = client.list().await?.containers;
+    let listed = client.list_containers().await?.containers;
     let containers = listed.iter().flat_map(Container::addresses).collect();
     Ok(BridgeNetworks {
         subnets,

@@ -6,9 +6,9 @@ use docker::{Container, DockerClient, EngineEndpoint, EngineError, with_timeout}
 use serde_json::json;
 
 use super::{
-    bridges::BRIDGE,
+    bridges::BRIDGE_DRIVER,
     correction::{Correction, is_orchestrated},
-    placement::has_override,
+    placement::has_override_file,
     run_command,
 };
 use net::{container_sockets::find_process, resolver::Resolver};
@@ -18,7 +18,7 @@ const CLIENTS_MAX: usize = 32;
 
 /// Whether a container has a route to the bind address of services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Gateway {
+pub enum GatewayPresence {
     Present,
     /// The container is only on internal networks (on newer Docker versions), or only has addresses
     /// of the other IP family.
@@ -53,32 +53,32 @@ pub struct ClientContainer {
 pub async fn client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
-    gateway: Gateway,
+    gateway: GatewayPresence,
     timeout: Duration,
 ) -> Result<Vec<ClientContainer>, EngineError> {
-    with_timeout(timeout, list(endpoint, bind_ip, gateway)).await
+    with_timeout(timeout, list_client_containers(endpoint, bind_ip, gateway)).await
 }
 
-async fn list(
+async fn list_client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
-    gateway: Gateway,
+    gateway: GatewayPresence,
 ) -> Result<Vec<ClientContainer>, EngineError> {
     let mut client = DockerClient::new(endpoint.clone(), Resolver::default());
-    client.negotiate().await?;
+    client.negotiate_api_version().await?;
     if !client.is_local() {
         return Ok(Vec::new());
     }
     let networks = client.networks().await?.into_iter();
-    let bridges = networks.filter(|network| network.driver == BRIDGE);
+    let bridges = networks.filter(|network| network.driver == BRIDGE_DRIVER);
     let bridges: BTreeSet<String> = bridges.map(|network| network.name).collect();
     let is_wanted = |container: &&Container| {
         container.is_running()
             && container.addresses().next().is_some()
             && container.networks().all(|(name, _)| bridges.contains(name))
-            && container.has_route_to(bind_ip) == (gateway == Gateway::Present)
+            && container.has_route_to(bind_ip) == (gateway == GatewayPresence::Present)
     };
-    let listed = client.list().await?.containers;
+    let listed = client.list_containers().await?.containers;
     let mut clients = Vec::new();
     for container in listed.iter().filter(is_wanted).take(CLIENTS_MAX) {
         let inspected = client.try_inspect(&container.id).await.unwrap_or_default();
@@ -92,7 +92,7 @@ async fn list(
             process: find_process("/proc", &container.id, inspected.process),
             resolv_conf: inspected.resolv_conf,
             is_orchestrated: is_orchestrated(container),
-            is_in_project: has_override(container),
+            is_in_project: has_override_file(container),
         });
     }
     Ok(clients)

@@ -6,34 +6,34 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use docker::{Container, SERVICE_PORT};
+use docker::{Container, SERVICE_PORT_LABEL_PREFIX};
 use problem::Problem;
 
 /// Sidecar's label that overrides the Compose project name.
-pub(super) const PROJECT_OVERRIDE: &str = "SidecarProject";
+pub(super) const PROJECT_OVERRIDE_LABEL: &str = "SidecarProject";
 /// Name of the project.
-pub const PROJECT: &str = "com.docker.compose.project";
+pub const PROJECT_LABEL: &str = "com.docker.compose.project";
 /// Name of the service in the Compose file.
-pub const SERVICE: &str = "com.docker.compose.service";
+pub const SERVICE_LABEL: &str = "com.docker.compose.service";
 /// The directory of the first Compose file.
-pub const WORKING_DIRECTORY: &str = "com.docker.compose.project.working_dir";
+pub const WORKING_DIRECTORY_LABEL: &str = "com.docker.compose.project.working_dir";
 /// Label with the service's dependencies: comma-separated entries such as
 /// `migrate:service_completed_successfully:false`.
-const DEPENDS_ON: &str = "com.docker.compose.depends_on";
+const DEPENDS_ON_LABEL: &str = "com.docker.compose.depends_on";
 /// Identifies containers created by Compose. The project label is not enough, because containers
 /// also inherit it from an image that Compose built.
-pub(super) const CONTAINER_NUMBER: &str = "com.docker.compose.container-number";
+pub(super) const CONTAINER_NUMBER_LABEL: &str = "com.docker.compose.container-number";
 /// Maximum number of projects that a problem names, and the maximum length of a name in characters.
-const PROJECTS_MAX: usize = 4;
+const NAMED_PROJECTS_MAX: usize = 4;
 const PROJECT_CHARS_MAX: usize = 64;
 
 /// `True` for containers of `docker compose run`, `False` for those of `up`.
-pub const ONE_OFF: &str = "com.docker.compose.oneoff";
+pub const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
 /// Whether the container comes from `docker compose run`. Such a container has all the labels of
 /// its service, but is not meant to receive traffic.
 pub fn is_one_off(container: &Container) -> bool {
-    let value = container.label(ONE_OFF);
+    let value = container.label(ONE_OFF_LABEL);
     value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
@@ -41,7 +41,7 @@ pub fn is_one_off(container: &Container) -> bool {
 /// Always false for tool services (those meant for `docker compose run`): callers reach them
 /// without a stand-in, through an alias in the override file.
 pub(super) fn has_service_alias(container: &Container, aliases: &[String]) -> bool {
-    let service = container.label(SERVICE).unwrap_or_default();
+    let service = container.label(SERVICE_LABEL).unwrap_or_default();
     aliases.iter().any(|alias| alias == service)
         && !aliases.iter().any(|alias| alias.ends_with(".stand-in"))
 }
@@ -51,7 +51,7 @@ pub(super) fn has_service_alias(container: &Container, aliases: &[String]) -> bo
 pub(super) fn as_name_only_instance(container: &Container) -> Container {
     let mut instance = container.clone();
     for (label, _) in container.labels() {
-        if label == ONE_OFF || label.starts_with(SERVICE_PORT) {
+        if label == ONE_OFF_LABEL || label.starts_with(SERVICE_PORT_LABEL_PREFIX) {
             instance.set_label(label, None);
         }
     }
@@ -60,14 +60,14 @@ pub(super) fn as_name_only_instance(container: &Container) -> Container {
 
 /// Returns the Compose project name of a container that Compose created.
 pub(super) fn compose_project_name(container: &Container) -> Option<&str> {
-    let is_of_compose = container.label(CONTAINER_NUMBER).is_some();
-    container.label(PROJECT).filter(|_| is_of_compose)
+    let is_of_compose = container.label(CONTAINER_NUMBER_LABEL).is_some();
+    container.label(PROJECT_LABEL).filter(|_| is_of_compose)
 }
 
 /// The project of a container; `None` if it belongs to none.
-pub(super) fn project(container: &Container) -> Option<&str> {
+pub(super) fn effective_project_name(container: &Container) -> Option<&str> {
     let own = container
-        .label(PROJECT_OVERRIDE)
+        .label(PROJECT_OVERRIDE_LABEL)
         .filter(|own| !own.is_empty());
     own.or_else(|| compose_project_name(container))
 }
@@ -76,18 +76,21 @@ pub(super) fn project(container: &Container) -> Option<&str> {
 pub(super) fn qualified_service(container: &Container) -> Option<String> {
     Some(format!(
         "{}/{}",
-        project(container)?,
-        container.label(SERVICE)?
+        effective_project_name(container)?,
+        container.label(SERVICE_LABEL)?
     ))
 }
 
 /// Returns `PROJECT/SERVICE` for each dependency of the container that has the condition
 /// `service_completed_successfully`.
 pub(super) fn required_jobs(container: &Container) -> impl Iterator<Item = String> {
-    let dependencies = container.label(DEPENDS_ON).unwrap_or_default().split(',');
+    let dependencies = container
+        .label(DEPENDS_ON_LABEL)
+        .unwrap_or_default()
+        .split(',');
     dependencies.filter_map(|dependency| {
         let (service, _) = dependency.split_once(":service_completed_successfully")?;
-        Some(format!("{}/{service}", project(container)?))
+        Some(format!("{}/{service}", effective_project_name(container)?))
     })
 }
 
@@ -107,15 +110,19 @@ pub(super) fn shared_service_warnings<'a>(
             let start: String = project.chars().take(PROJECT_CHARS_MAX).collect();
             format!("{start:?}")
         };
-        let mut names: Vec<String> = projects.iter().take(PROJECTS_MAX).map(quoted).collect();
-        names.extend((projects.len() > PROJECTS_MAX).then(|| "others".to_owned()));
+        let mut names: Vec<String> = projects
+            .iter()
+            .take(NAMED_PROJECTS_MAX)
+            .map(quoted)
+            .collect();
+        names.extend((projects.len() > NAMED_PROJECTS_MAX).then(|| "others".to_owned()));
         let what = format!("service {service:?} has containers of several Compose projects");
         Problem::warning("docker", what)
             .about(service)
             .because(format!("{} share its requests", names.join(" and ")))
             .fix(format!(
                 "give each project its own service name and service port; if they are meant to share the service, \
-                 give their containers the label {PROJECT_OVERRIDE} with the same value"
+                 give their containers the label {PROJECT_OVERRIDE_LABEL} with the same value"
             ))
     };
     services.into_iter().map(warning).collect()
@@ -132,28 +139,29 @@ mod tests {
     fn project_is_that_of_compose_unless_our_label_replaces_it() {
         for (labels, expected) in [
             (
-                json!({PROJECT: "blue", CONTAINER_NUMBER: "1"}),
+                json!({PROJECT_LABEL: "blue", CONTAINER_NUMBER_LABEL: "1"}),
                 Some("blue"),
             ),
             (
-                json!({PROJECT: "blue", CONTAINER_NUMBER: "1", PROJECT_OVERRIDE: "shop"}),
+                json!({PROJECT_LABEL: "blue", CONTAINER_NUMBER_LABEL: "1", PROJECT_OVERRIDE_LABEL: "shop"}),
                 Some("shop"),
             ),
             (
-                json!({PROJECT: "blue", CONTAINER_NUMBER: "1", PROJECT_OVERRIDE: ""}),
+                json!({PROJECT_LABEL: "blue", CONTAINER_NUMBER_LABEL: "1", PROJECT_OVERRIDE_LABEL: ""}),
                 Some("blue"),
             ),
             // `docker run` of an image that Compose has built.
-            (json!({PROJECT: "blue"}), None),
+            (json!({PROJECT_LABEL: "blue"}), None),
         ] {
             let container = parse(json!({"Id": "a", "Labels": labels}));
-            assert_eq!(project(&container), expected, "{labels}");
+            assert_eq!(effective_project_name(&container), expected, "{labels}");
         }
     }
 
     #[test]
     fn one_off_container_with_the_alias_of_its_service_is_called_only_by_name() {
-        let labels = json!({ SERVICE: "web", ONE_OFF: "True", "ServicePort_80": "8080" });
+        let labels =
+            json!({ SERVICE_LABEL: "web", ONE_OFF_LABEL: "True", "ServicePort_80": "8080" });
         let container = parse(json!({"Id": "a", "Labels": labels}));
         let has_alias =
             |aliases: [&str; 2]| has_service_alias(&container, &aliases.map(str::to_owned));
@@ -163,7 +171,7 @@ mod tests {
         assert!(
             as_name_only_instance(&container)
                 .labels()
-                .eq([(SERVICE, "web")])
+                .eq([(SERVICE_LABEL, "web")])
         );
     }
 

@@ -13,21 +13,21 @@ use std::{
 };
 
 /// The cgroup mount points. A containerised agent may see the host's as well as its own.
-static ROOTS: LazyLock<Vec<PathBuf>> =
+static CGROUP_MOUNT_POINTS: LazyLock<Vec<PathBuf>> =
     LazyLock::new(|| sys::process::cgroups::mount_points().unwrap_or_default());
 /// Maximum number of groups that one search visits, and that it returns for one container.
-const VISITED_MAX: usize = 16_384;
-const GROUPS_MAX: usize = 64;
+const VISITED_CGROUPS_MAX: usize = 16_384;
+const CGROUPS_PER_CONTAINER_MAX: usize = 64;
 /// Length of a full container ID.
-const ID_DIGITS: usize = 64;
+const CONTAINER_ID_DIGITS: usize = 64;
 
 /// Returns the IDs of each container's cgroups, including nested ones, by full container ID. Blocks
 /// for about a millisecond.
-pub(super) fn find(ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
-    find_below(&ROOTS, ids)
+pub(super) fn find_cgroup_ids(ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
+    find_cgroup_ids_below(&CGROUP_MOUNT_POINTS, ids)
 }
 
-fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
+fn find_cgroup_ids_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
     let mut by_container = BTreeMap::<String, Vec<u64>>::new();
     let mut parents: Vec<(PathBuf, Option<&String>)> =
         roots.iter().map(|root| (root.clone(), None)).collect();
@@ -35,7 +35,7 @@ fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec
     while let Some((parent, outer)) = parents.pop() {
         let entries = fs::read_dir(parent).into_iter().flatten().flatten();
         let groups = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        for group in groups.take(VISITED_MAX - visited) {
+        for group in groups.take(VISITED_CGROUPS_MAX - visited) {
             visited += 1;
             let name = group.file_name();
             let owner = match name.to_str().and_then(container_id_in) {
@@ -50,7 +50,7 @@ fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec
             };
             if let Some(owner) = owner {
                 let groups = by_container.entry(owner.clone()).or_default();
-                if groups.len() == GROUPS_MAX {
+                if groups.len() == CGROUPS_PER_CONTAINER_MAX {
                     continue;
                 }
                 groups.push(metadata.ino());
@@ -69,7 +69,8 @@ fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec
 fn container_id_in(name: &str) -> Option<&str> {
     let name = name.strip_suffix(".scope").unwrap_or(name);
     let id = name.split_once('-').map_or(name, |(_, id)| id);
-    (id.len() == ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
+    (id.len() == CONTAINER_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        .then_some(id)
 }
 
 #[cfg(test)]
@@ -85,7 +86,7 @@ mod tests {
             fs::metadata(path).unwrap().ino()
         };
         let [plain, systemd, podman, other, absent] =
-            ["a", "b", "c", "d", "e"].map(|digit| digit.repeat(ID_DIGITS));
+            ["a", "b", "c", "d", "e"].map(|digit| digit.repeat(CONTAINER_ID_DIGITS));
         let user = "user.slice/user-1000.slice/user@1000.service/user.slice";
         make(format!("{user}/libpod-conmon-{podman}.scope"));
         make(format!("docker/{other}"));
@@ -102,6 +103,6 @@ mod tests {
             (systemd, of_systemd),
             (podman, of_podman),
         ];
-        assert_eq!(find_below(&roots, &ids.into()), expected.into());
+        assert_eq!(find_cgroup_ids_below(&roots, &ids.into()), expected.into());
     }
 }

@@ -12,16 +12,16 @@ use problem::shell_quote;
 
 use super::{
     compose,
-    labels::{self, MappingContext, SWARM_SERVICE},
+    labels::{self, MappingContext, SWARM_SERVICE_LABEL},
 };
 use crate::{ContainerEdit, Diagnostic, EngineHealth};
 
 /// Maximum number of errors that are fixed per container.
-const STEPS_MAX: usize = 32;
+const FIXES_PER_CONTAINER_MAX: usize = 32;
 /// Labels that mark a container as managed by an orchestrator, each with the place where the user
 /// configures such a container.
-const ORCHESTRATORS: [(&str, &str); 4] = [
-    (compose::CONTAINER_NUMBER, "Compose file"),
+const ORCHESTRATOR_LABELS: [(&str, &str); 4] = [
+    (compose::CONTAINER_NUMBER_LABEL, "Compose file"),
     ("com.hashicorp.nomad.alloc_id", "Nomad job"),
     ("MESOS_TASK_ID", "Mesos task"),
     ("PODMAN_SYSTEMD_UNIT", "systemd unit"),
@@ -29,10 +29,10 @@ const ORCHESTRATORS: [(&str, &str); 4] = [
 
 /// Whether an orchestrator manages the container and would undo a manual replacement.
 pub(super) fn is_orchestrated(container: &Container) -> bool {
-    let mut labels = ORCHESTRATORS
+    let mut labels = ORCHESTRATOR_LABELS
         .iter()
         .map(|(label, _)| *label)
-        .chain([SWARM_SERVICE]);
+        .chain([SWARM_SERVICE_LABEL]);
     labels.any(|label| container.label(label).is_some())
 }
 
@@ -48,14 +48,14 @@ pub(super) struct Correction {
 impl Correction {
     /// Computes the fixes for a container, starting with the `initial` edits. `health` is the
     /// result of its Docker health check.
-    pub(super) fn find(
+    pub(super) fn for_container(
         container: &Container,
         context: MappingContext<'_>,
         health: Option<&EngineHealth>,
         initial: Vec<ContainerEdit>,
     ) -> Self {
         let (mut copy, mut edits, mut correction) = (container.clone(), initial, Self::default());
-        for _ in 0..STEPS_MAX {
+        for _ in 0..FIXES_PER_CONTAINER_MAX {
             for edit in edits {
                 match edit {
                     ContainerEdit::Label(label, value) => {
@@ -63,7 +63,7 @@ impl Correction {
                         correction.labels.insert(label, value);
                     }
                     ContainerEdit::Publish(port, option) => {
-                        copy.publish(&option);
+                        copy.add_published_port(&option);
                         correction.ports.insert(port, option);
                     }
                 }
@@ -98,20 +98,23 @@ impl Correction {
     /// Returns the remedy and command for a container that an orchestrator manages, as the
     /// orchestrator would undo a manual replacement. `None` for other containers.
     pub(super) fn orchestrator_remedy(&self, container: &Container) -> Option<(String, String)> {
-        let Some(service) = container.label(SWARM_SERVICE) else {
-            let mut schedulers = ORCHESTRATORS.iter();
+        let Some(service) = container.label(SWARM_SERVICE_LABEL) else {
+            let mut schedulers = ORCHESTRATOR_LABELS.iter();
             let (_, place) = schedulers.find(|(label, _)| container.label(label).is_some())?;
             let remedy = format!("in its {place}, define it {self}, and deploy it again");
             return Some((remedy, String::new()));
         };
         let labels = self.labels.iter().map(|(label, value)| match value {
-            Some(value) => format!("--container-label-add {} ", assignment(label, value)),
+            Some(value) => format!(
+                "--container-label-add {} ",
+                quoted_label_assignment(label, value)
+            ),
             None => format!("--container-label-rm {} ", shell_quote(label)),
         });
         let publish = |port| format!("--publish-rm {port} --publish-add mode=host,target={port} ");
         let options: String = labels.chain(self.ports.keys().map(publish)).collect();
         let mut values = self.labels.values().flatten();
-        let is_complete = values.all(|value| labels::excerpt(value) == *value);
+        let is_complete = values.all(|value| labels::redacted_excerpt(value) == *value);
         let command = format!("docker service update {options}{}", shell_quote(service));
         let command = if is_complete { command } else { String::new() };
         Some((format!("update its swarm service, {self}"), command))
@@ -122,8 +125,8 @@ impl Correction {
 impl fmt::Display for Correction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let labels = self.labels.iter().map(|(label, value)| match value {
-            Some(value) => format!("with the label {}", assignment(label, value)),
-            None => format!("without the label {}", labels::excerpt(label)),
+            Some(value) => format!("with the label {}", quoted_label_assignment(label, value)),
+            None => format!("without the label {}", labels::redacted_excerpt(label)),
         });
         let ports = self
             .ports
@@ -133,6 +136,6 @@ impl fmt::Display for Correction {
     }
 }
 
-fn assignment(label: &str, value: &str) -> String {
-    shell_quote(&format!("{label}={}", labels::excerpt(value)))
+fn quoted_label_assignment(label: &str, value: &str) -> String {
+    shell_quote(&format!("{label}={}", labels::redacted_excerpt(value)))
 }

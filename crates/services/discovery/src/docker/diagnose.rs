@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{compose, labels, names::Naming, project};
+use super::{compose, labels, names::ServiceNaming, project};
 use docker::{Container, DockerClient, EngineEndpoint, EngineError, short_id, with_timeout};
 use net::resolver::Resolver;
 use problem::{Problem, shell_quote};
@@ -30,14 +30,14 @@ pub struct ContainerDiagnosis {
 /// Fails if the Docker daemon is unreachable or does not respond within `timeout`.
 pub async fn diagnose_containers(
     endpoint: &EngineEndpoint,
-    naming: &Naming,
+    naming: &ServiceNaming,
     resolver: &Resolver,
     timeout: Duration,
 ) -> Result<Vec<ContainerDiagnosis>, EngineError> {
     let listing = async {
         let mut client = DockerClient::new(endpoint.clone(), resolver.clone());
-        client.negotiate().await?;
-        client.list().await
+        client.negotiate_api_version().await?;
+        client.list_containers().await
     };
     let listing = with_timeout(timeout, listing).await?;
     let containers = listing.containers.iter();
@@ -45,8 +45,8 @@ pub async fn diagnose_containers(
         name: container.display_name().to_owned(),
         id: short_id(&container.id).to_owned(),
         service: container
-            .label(project::STAND_IN)
-            .unwrap_or_else(|| naming.name(container))
+            .label(project::STAND_IN_LABEL)
+            .unwrap_or_else(|| naming.service_name(container))
             .to_owned(),
         is_one_off: compose::is_one_off(container),
         absence: why_not_announced(container),
@@ -56,7 +56,10 @@ pub async fn diagnose_containers(
 
 /// Reason why a container is not announced, regardless of its other labels.
 pub(super) fn why_not_announced(container: &Container) -> Option<Problem> {
-    let (name, subject) = (shell_quote(container.display_name()), container.subject());
+    let (name, subject) = (
+        shell_quote(container.display_name()),
+        container.name_with_short_id(),
+    );
     let problem = Problem::failed("docker", format!("container {subject} is not announced"));
     let (problem, state) = (problem.about(subject), container.status_text());
     Some(if compose::is_one_off(container) {
@@ -65,7 +68,7 @@ pub(super) fn why_not_announced(container: &Container) -> Option<Problem> {
             "start the service with Compose's `up`; if its image is a commit of such a container, run it with \
              -l com.docker.compose.oneoff=False",
         )
-    } else if let Some(service) = container.label(project::STAND_IN) {
+    } else if let Some(service) = container.label(project::STAND_IN_LABEL) {
         let problem = problem.because(format!(
             "it is a stand-in for {service}, and only forwards connections to it"
         ));

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{compose, labels, project};
 
 /// Maximum number of services. The image of each needs an inspection.
-const SERVICES_MAX: usize = 128;
+const INSPECTED_SERVICES_MAX: usize = 128;
 /// Maximum number of digests of an image.
 const DIGESTS_MAX: usize = 4;
 
@@ -33,7 +33,7 @@ pub struct ServiceImage {
 /// # Errors
 /// Fails if the Docker daemon does not respond.
 pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, EngineError> {
-    let containers = client.list_labelled(project::NAME).await?;
+    let containers = client.list_labelled(project::SERVICE_NAME_LABEL).await?;
     let mut images = Vec::new();
     for container in newest_per_service(&containers) {
         let id = container.image_id.as_deref().unwrap_or_default();
@@ -44,13 +44,15 @@ pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, 
         };
         let is_built = image
             .as_ref()
-            .is_some_and(|image| image.label(compose::PROJECT).is_some());
+            .is_some_and(|image| image.label(compose::PROJECT_LABEL).is_some());
         let mut digests = image
             .and_then(|image| image.repo_digests)
             .unwrap_or_default();
         digests.truncate(DIGESTS_MAX);
         images.push(ServiceImage {
-            service: project::name(container).unwrap_or_default().to_owned(),
+            service: project::qualified_name(container)
+                .unwrap_or_default()
+                .to_owned(),
             project: compose::compose_project_name(container)
                 .unwrap_or_default()
                 .to_owned(),
@@ -75,12 +77,14 @@ fn newest_per_service(containers: &[Container]) -> Vec<&Container> {
         {
             continue;
         }
-        match newest.binary_search_by_key(&project::name(container), |other| project::name(other)) {
+        match newest.binary_search_by_key(&project::qualified_name(container), |other| {
+            project::qualified_name(other)
+        }) {
             Ok(index) if newest[index].created < container.created => newest[index] = container,
             Ok(_) => {}
             Err(index) => newest.insert(index, container),
         }
     }
-    newest.truncate(SERVICES_MAX);
+    newest.truncate(INSPECTED_SERVICES_MAX);
     newest
 }

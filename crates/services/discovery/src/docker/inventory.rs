@@ -29,13 +29,13 @@ pub struct Inventories {
 
 impl Inventories {
     /// Returns the inventory of a host.
-    pub fn of(&self, host: &str) -> Option<&Inventory> {
+    pub fn for_host(&self, host: &str) -> Option<&Inventory> {
         self.hosts.iter().find(|inventory| inventory.host == host)
     }
 
     /// Adds a host's response, or `None` if it gave none. The hosts stay sorted by name, so that a
     /// repeated command reports the same host.
-    pub fn add(&mut self, host: String, answer: Option<Inventory>) {
+    pub fn add_response(&mut self, host: String, answer: Option<Inventory>) {
         match answer {
             Some(inventory) => {
                 let place = self.hosts.partition_point(|other| other.host < host);
@@ -74,7 +74,7 @@ pub async fn take_inventory(
     project: &str,
 ) -> Result<Inventory, EngineError> {
     let client = DockerClient::new(endpoint.clone(), resolver.clone());
-    let label = format!("{}={project}", compose::PROJECT);
+    let label = format!("{}={project}", compose::PROJECT_LABEL);
     let mut inventory = Inventory::default();
     let mut containers = client.list_labelled(&label).await?;
     containers.retain(may_have_data);
@@ -86,10 +86,12 @@ pub async fn take_inventory(
         };
         inventory
             .services
-            .extend(last_run.map(|nanos| describe(container, nanos)));
+            .extend(last_run.map(|nanos| to_data_service(container, nanos)));
     }
-    let choices = client.volumes(&[Filter::Label(placement::LABEL)]).await?;
-    if let Some(stored) = StoredPlacement::latest(&choices).remove(project) {
+    let choices = client
+        .volumes(&[Filter::Label(placement::PLACEMENT_LABEL)])
+        .await?;
+    if let Some(stored) = StoredPlacement::latest_by_project(&choices).remove(project) {
         let body = stored.body.unwrap_or_default();
         inventory.services.extend(body.data);
         inventory.chosen = body.local.into_iter().take(ENTRIES_MAX).collect();
@@ -101,16 +103,16 @@ pub async fn take_inventory(
     Ok(inventory)
 }
 
-/// Returns the [identity](docker::Info::identity) of a Docker daemon.
+/// Returns the [identity](docker::Info::identifying_values) of a Docker daemon.
 ///
 /// # Errors
 /// Fails if the Docker daemon does not respond.
-pub async fn identity(
+pub async fn daemon_identity(
     endpoint: &EngineEndpoint,
     resolver: &Resolver,
 ) -> Result<Vec<String>, EngineError> {
     let client = DockerClient::new(endpoint.clone(), resolver.clone());
-    Ok(client.info().await?.identity())
+    Ok(client.info().await?.identifying_values())
 }
 
 fn may_have_data(container: &Container) -> bool {
@@ -121,21 +123,21 @@ fn may_have_data(container: &Container) -> bool {
                 .iter()
                 .any(ContainerMount::is_writable_bind)
     };
-    let labelled = container.label(project::DATA).and_then(parse_bool);
+    let labelled = container.label(project::DATA_LABEL).and_then(parse_bool);
     compose::compose_project_name(container).is_some()
         && !compose::is_one_off(container)
-        && container.label(project::STAND_IN).is_none()
+        && container.label(project::STAND_IN_LABEL).is_none()
         && labelled.unwrap_or_else(has_mount)
 }
 
-fn describe(container: &Container, last_run: i64) -> DataService {
+fn to_data_service(container: &Container, last_run: i64) -> DataService {
     let paths = |is_wanted: fn(&ContainerMount) -> bool| {
         let mounts = container.mounts().into_iter().filter(is_wanted);
         mounts.map(|mount| mount.destination).collect()
     };
     DataService {
         service: container
-            .label(compose::SERVICE)
+            .label(compose::SERVICE_LABEL)
             .unwrap_or_default()
             .to_owned(),
         is_running: !container.is_stopped(),

@@ -18,7 +18,7 @@ use tokio::{
 
 use super::{
     compose, labels,
-    project::{self, JOB, NAME},
+    project::{self, JOB_LABEL, SERVICE_NAME_LABEL},
 };
 use net::resolver::Resolver;
 
@@ -66,7 +66,7 @@ struct JobContainer {
 }
 
 /// Watches the job containers and publishes their state on `jobs_tx`. Never returns.
-pub(crate) async fn follow(
+pub(crate) async fn watch_jobs(
     endpoint: EngineEndpoint,
     resolver: Resolver,
     jobs_tx: watch::Sender<Jobs>,
@@ -84,16 +84,16 @@ async fn follow_events(
     client: &mut DockerClient,
     jobs_tx: &watch::Sender<Jobs>,
 ) -> Result<Infallible, EngineError> {
-    client.negotiate().await?;
-    let mut events = client.events_of_labelled(NAME).await?;
+    client.negotiate_api_version().await?;
+    let mut events = client.events_of_labelled(SERVICE_NAME_LABEL).await?;
     let (mut listed, mut action) = (JobContainers::new(), EventAction::Other);
     loop {
-        let listing = client.list_labelled(NAME).await;
+        let listing = client.list_labelled(SERVICE_NAME_LABEL).await;
         // A daemon that is shutting down stops its containers and then fails all listings, so apply
         // the exit event directly.
         if let (
             Err(_),
-            EventAction::Ended(id) | EventAction::Removed(id) | EventAction::Failed { id, .. },
+            EventAction::Exited(id) | EventAction::Removed(id) | EventAction::Failed { id, .. },
         ) = (&listing, &action)
         {
             listed.remove(id);
@@ -122,7 +122,10 @@ async fn follow_events(
 fn job_containers(containers: &[Container]) -> JobContainers {
     let awaited = BTreeSet::from_iter(containers.iter().flat_map(compose::required_jobs));
     let describe = |container: &Container| {
-        let (job, label) = (project::name(container)?, container.label(JOB));
+        let (job, label) = (
+            project::qualified_name(container)?,
+            container.label(JOB_LABEL),
+        );
         let is_job = label.is_some() || (labels::is_hidden(container) && awaited.contains(job));
         // `up` never replaces a container that `docker compose run` left behind.
         let is_left_behind = compose::is_one_off(container) && container.is_stopped();
@@ -178,7 +181,7 @@ mod tests {
     use crate::docker::fixtures::parse;
 
     fn listed(states: &[&str]) -> JobContainers {
-        let labels = json!({ NAME: "shop/migrate", JOB: "shop/db,shop/redis" });
+        let labels = json!({ SERVICE_NAME_LABEL: "shop/migrate", JOB_LABEL: "shop/db,shop/redis" });
         let containers = states.iter().enumerate().map(|(id, state)| {
             parse(json!({ "Id": id.to_string(), "State": state, "Labels": labels }))
         });
@@ -205,7 +208,7 @@ mod tests {
     fn job_of_an_older_file_is_known_by_the_container_that_awaits_it() {
         let container = |service: &str, depends_on: &str| {
             let labels = json!({
-                NAME: format!("shop/{service}"),
+                SERVICE_NAME_LABEL: format!("shop/{service}"),
                 "SidecarDiscover": "false",
                 "com.docker.compose.project": "shop",
                 "com.docker.compose.container-number": "1",
@@ -239,7 +242,7 @@ mod tests {
 
     #[test]
     fn jobs_of_released_versions_are_recognised() {
-        for (release, text) in sys::release_fixtures::files("job-labels.json") {
+        for (release, text) in sys::release_fixtures::fixture_files("job-labels.json") {
             let labels: serde_json::Value = serde_json::from_str(&text).unwrap();
             let listed = job_containers(&[parse(json!({ "Id": "0f", "Labels": labels }))]);
             let job = &listed["0f"];

@@ -21,71 +21,71 @@ mod tests;
 use std::net::IpAddr;
 
 use catalog::{LocalityPolicy, Port, Protocol, ProxyMode, Service, Status, Timestamp};
-use docker::{Container, PublishedPort, SERVICE_PORT, short_id};
+use docker::{Container, PublishedPort, SERVICE_PORT_LABEL_PREFIX, short_id};
 
 use net::http_client::without_credentials;
 
 pub(super) use self::ports::{
     may_have_private_ports, private_ports, unpublishable_ports, with_unlisted_ports,
 };
-use super::{compose, names::Naming, project};
+use super::{compose, names::ServiceNaming, project};
 use crate::{
     CheckHeaders, CheckSpec, ContainerNetworkInfo, Diagnostic, EngineHealth, Instance,
     TroubleshootingHints, balancing, find_forbidden_char, listener_url, parse_bool,
 };
 
-pub(super) const CHECK_KIND: &str = "HealthCheck";
-const CHECK_ARGS: &str = "HealthCheckArgs";
+pub(super) const CHECK_KIND_LABEL: &str = "HealthCheck";
+const CHECK_ARGS_LABEL: &str = "HealthCheckArgs";
 /// Prefix of labels with a header field of the check; the field's name follows.
-pub(super) const CHECK_HEADER: &str = "HealthCheckHeader_";
-const CHECK_INTERVAL: &str = "HealthCheckInterval";
-const CHECK_TIMEOUT: &str = "HealthCheckTimeout";
-const CHECK_RISE: &str = "HealthCheckRise";
-const CHECK_FALL: &str = "HealthCheckFall";
-const PROXY_MODE: &str = "ProxyMode";
-const WEIGHT: &str = "Weight";
-const LOCALITY: &str = "Locality";
-const DISCOVER: &str = "SidecarDiscover";
-const LISTENER: &str = "SidecarListener";
-pub(super) const NETWORK: &str = "SidecarNetwork";
+pub(super) const CHECK_HEADER_LABEL_PREFIX: &str = "HealthCheckHeader_";
+const CHECK_INTERVAL_LABEL: &str = "HealthCheckInterval";
+const CHECK_TIMEOUT_LABEL: &str = "HealthCheckTimeout";
+const CHECK_RISE_LABEL: &str = "HealthCheckRise";
+const CHECK_FALL_LABEL: &str = "HealthCheckFall";
+const PROXY_MODE_LABEL: &str = "ProxyMode";
+const WEIGHT_LABEL: &str = "Weight";
+const LOCALITY_LABEL: &str = "Locality";
+const DISCOVER_LABEL: &str = "SidecarDiscover";
+const LISTENER_LABEL: &str = "SidecarListener";
+pub(super) const NETWORK_LABEL: &str = "SidecarNetwork";
 
 /// The fixed label names, i.e. all but the service name label and the port labels. `Backup` is left
 /// out, because the labels of backup tools would be reported as its misspellings.
-const LABELS: [&str; 22] = [
-    CHECK_KIND,
-    CHECK_ARGS,
-    CHECK_INTERVAL,
-    CHECK_TIMEOUT,
-    CHECK_RISE,
-    CHECK_FALL,
-    PROXY_MODE,
-    WEIGHT,
-    LOCALITY,
-    DISCOVER,
-    LISTENER,
-    NETWORK,
-    compose::PROJECT_OVERRIDE,
-    project::NAME,
-    project::SERVICES,
-    project::JOB,
-    project::DATA,
-    project::INGRESS,
-    project::DIRECT,
-    balancing::STICKY,
-    balancing::BACKUP,
-    balancing::ON_UNHEALTHY,
+const KNOWN_LABELS: [&str; 22] = [
+    CHECK_KIND_LABEL,
+    CHECK_ARGS_LABEL,
+    CHECK_INTERVAL_LABEL,
+    CHECK_TIMEOUT_LABEL,
+    CHECK_RISE_LABEL,
+    CHECK_FALL_LABEL,
+    PROXY_MODE_LABEL,
+    WEIGHT_LABEL,
+    LOCALITY_LABEL,
+    DISCOVER_LABEL,
+    LISTENER_LABEL,
+    NETWORK_LABEL,
+    compose::PROJECT_OVERRIDE_LABEL,
+    project::SERVICE_NAME_LABEL,
+    project::SERVICES_LABEL,
+    project::JOB_LABEL,
+    project::DATA_LABEL,
+    project::INGRESS_LABEL,
+    project::DIRECT_LABEL,
+    balancing::STICKY_LABEL,
+    balancing::BACKUP_LABEL,
+    balancing::ON_UNHEALTHY_LABEL,
 ];
 
 /// The health check type that uses the result of Docker's own health check.
-pub(super) const DOCKER_CHECK: &str = "Docker";
+pub(super) const DOCKER_CHECK_KIND: &str = "Docker";
 /// Label of containers that belong to a swarm service.
-pub(super) const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
+pub(super) const SWARM_SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 /// Docker's network name for host networking.
 pub(super) const HOST_NETWORK: &str = "host";
 /// Docker's network name for containers without networking.
 const NO_NETWORK: &str = "none";
 /// Maximum length of a health check label's value, in bytes.
-const CHECK_BYTES_MAX: usize = 8 * 1024;
+const CHECK_LABEL_BYTES_MAX: usize = 8 * 1024;
 /// Maximum number of warnings about one container, which may have thousands of labels.
 const WARNINGS_MAX: usize = 32;
 /// Maximum length of a label's value in messages, in characters.
@@ -121,7 +121,7 @@ pub(super) struct MappingContext<'a> {
     /// The address to announce for ports that are published on a wildcard address.
     pub(super) advertise_ip: IpAddr,
     /// Rule for the names of services.
-    pub(super) naming: &'a Naming,
+    pub(super) naming: &'a ServiceNaming,
     /// Rules for labels.
     pub(super) rules: &'a LabelRules,
     /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
@@ -144,26 +144,30 @@ pub(super) struct MappedContainer {
 }
 
 /// Whether the API exposes this label's value in some form.
-pub(super) fn is_public(label: &str) -> bool {
-    LABELS.contains(&label) || label.starts_with(SERVICE_PORT)
+pub(super) fn is_label_exposed_by_api(label: &str) -> bool {
+    KNOWN_LABELS.contains(&label) || label.starts_with(SERVICE_PORT_LABEL_PREFIX)
 }
 
 /// Formats a label's value for messages: truncated, and with credentials removed from URLs.
-pub(super) fn excerpt(value: &str) -> String {
+pub(super) fn redacted_excerpt(value: &str) -> String {
     let parts: Vec<String> = value.split(' ').map(without_credentials).collect();
     let text = parts.join(" ").replace(char::is_control, " ");
     text.chars().take(VALUE_CHARS_MAX).collect()
 }
 
 /// Builds the diagnostic for a label that is ignored. The suggested fix removes the label.
-fn ignored_label(label: &str, value: &str, reason: &str) -> Diagnostic {
-    Diagnostic::new(format!("label {label}={:?} {reason}", excerpt(value))).remove_label(label)
+fn ignored_label_diagnostic(label: &str, value: &str, reason: &str) -> Diagnostic {
+    Diagnostic::new(format!(
+        "label {label}={:?} {reason}",
+        redacted_excerpt(value)
+    ))
+    .remove_label(label)
 }
 
 /// Whether the container has the `SidecarNetwork` label. All its ports are then announced at its
 /// own IP, which changes with its networks.
 pub(super) fn has_network_label(container: &Container) -> bool {
-    container.label(NETWORK).is_some()
+    container.label(NETWORK_LABEL).is_some()
 }
 
 /// Whether neither `-p` nor the label `SidecarNetwork` opens a port of the container to other
@@ -180,24 +184,27 @@ fn is_unpublished(container: &Container, port: u16) -> bool {
 /// Whether the container is excluded from discovery: it has `SidecarDiscover=false`, or is a
 /// one-off Compose container.
 pub(super) fn is_hidden(container: &Container) -> bool {
-    container.label(DISCOVER).and_then(parse_bool) == Some(false) || compose::is_one_off(container)
+    container.label(DISCOVER_LABEL).and_then(parse_bool) == Some(false)
+        || compose::is_one_off(container)
 }
 
 /// Whether a container has no service name and none of our labels.
-pub(super) fn is_unlabelled(container: &Container, naming: &Naming) -> bool {
-    naming.name(container) == container.image()
+pub(super) fn is_unlabelled(container: &Container, naming: &ServiceNaming) -> bool {
+    naming.service_name(container) == container.image()
         && !container
             .labels()
             .any(|(label, _)| is_sidecar_label(label, naming))
 }
 
-fn is_sidecar_label(label: &str, naming: &Naming) -> bool {
-    is_public(label) || label.starts_with(CHECK_HEADER) || naming.label() == Some(label)
+fn is_sidecar_label(label: &str, naming: &ServiceNaming) -> bool {
+    is_label_exposed_by_api(label)
+        || label.starts_with(CHECK_HEADER_LABEL_PREFIX)
+        || naming.label() == Some(label)
 }
 
 /// Whether the user gave the instance a service name or a service port. With neither, it may just
 /// be a one-off command.
-pub(super) fn is_named(instance: &Instance) -> bool {
+pub(super) fn has_service_name_or_port(instance: &Instance) -> bool {
     let service = &instance.service;
     let mut ports = service.port_list().iter();
     service.name != service.image || ports.any(|port| port.service_port != 0)
@@ -216,8 +223,8 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     }
     // Collect warnings in the order in which they should be fixed: each fix may resolve later
     // warnings.
-    warnings.extend(misspelt_labels(container, context).take(WARNINGS_MAX));
-    let mut ports = ports::ports(container, context.advertise_ip, &mut warnings);
+    warnings.extend(misspelt_label_diagnostics(container, context).take(WARNINGS_MAX));
+    let mut ports = ports::collect_public_ports(container, context.advertise_ip, &mut warnings);
     // Other hosts can only reach a port on a loopback address through a tunnel, and tunnels need a
     // gossip key.
     if context.has_gossip_key {
@@ -227,8 +234,8 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
     warnings.extend(remedy::diagnose_port_labels(container, context).take(WARNINGS_MAX));
     let mut service = build_service(container, context, ports.announced, &mut warnings);
     add_label_diagnostics(container, context, &service.name, &mut warnings);
-    let check = check_spec(container, &mut warnings);
-    if service.traits.is_in_project() && has_only_healthcheck(container) {
+    let check = parse_check_spec(container, &mut warnings);
+    if service.traits.is_in_project() && has_only_docker_healthcheck(container) {
         service.traits.set_fallback();
     }
     let listener = event_listener_url(container, &service, &mut warnings);
@@ -251,7 +258,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         is_unlabelled: is_unlabelled(container, context.naming),
         is_leaving: container.is_paused(),
         crash: None,
-        project: compose::project(container).map(str::to_owned),
+        project: compose::effective_project_name(container).map(str::to_owned),
         compose_service: compose::qualified_service(container),
         container_name: Some(container.display_name().to_owned()),
         guidance: TroubleshootingHints::default(),
@@ -269,30 +276,30 @@ fn build_service(
     ports: Vec<Port>,
     warnings: &mut Vec<Diagnostic>,
 ) -> Service {
-    let traits = project::tags(container, &ports);
+    let traits = project::record_tags(container, &ports);
     let mut service = Service {
         id: short_id(&container.id).to_owned(),
-        name: context.naming.name(container).to_owned(),
+        name: context.naming.service_name(container).to_owned(),
         image: container.image().to_owned(),
         created: created_at(container),
         hostname: context.hostname.to_owned(),
         ports: Some(ports),
         updated: Timestamp::EPOCH,
-        proxy_mode: proxy_mode(container, warnings),
+        proxy_mode: parse_proxy_mode(container, warnings),
         status: Status::Unknown,
-        weight: weight(container, warnings),
-        locality: locality(container, warnings),
+        weight: parse_weight(container, warnings),
+        locality: parse_locality(container, warnings),
         traits,
     };
     // `Locality=any` is the default and is not stored as a policy. An explicit `any` still matters:
     // without it, callers prefer their own host's instance if that is published on a loopback
     // address.
-    let locality = container.label(LOCALITY).unwrap_or_default();
+    let locality = container.label(LOCALITY_LABEL).unwrap_or_default();
     let mut announced = service.port_list().iter();
     if locality.trim().eq_ignore_ascii_case("any") && announced.any(Port::is_tunnel_to_loopback) {
-        service.traits.set_used_anywhere();
+        service.traits.set_any_locality();
     }
-    warnings.extend(balancing::apply(&mut service, |label| {
+    warnings.extend(balancing::apply_settings(&mut service, |label| {
         container.label(label)
     }));
     service
@@ -306,30 +313,30 @@ fn add_label_diagnostics(
     name: &str,
     warnings: &mut Vec<Diagnostic>,
 ) {
-    if project::all_ports(container, context.observed).len() > project::PORTS_MAX {
-        let limit = project::PORTS_MAX;
+    if project::all_ports(container, context.observed).len() > project::NAMED_PORTS_MAX {
+        let limit = project::NAMED_PORTS_MAX;
         warnings.push(Diagnostic::new(format!(
             "only {limit} of its ports are forwarded: declared ports first, then the lowest"
         )));
     }
     warnings.extend(name_diagnostic(container, context.naming, name));
-    let discover = container.label(DISCOVER);
+    let discover = container.label(DISCOVER_LABEL);
     if let Some(value) = discover.filter(|value| parse_bool(value).is_none()) {
         let reason = "has no effect; the value false hides a container";
-        warnings.push(ignored_label(DISCOVER, value, reason));
+        warnings.push(ignored_label_diagnostic(DISCOVER_LABEL, value, reason));
     }
 }
 
 /// Whether the container has a Docker health check and none of Sidecar's `HealthCheck*` labels.
-fn has_only_healthcheck(container: &Container) -> bool {
+fn has_only_docker_healthcheck(container: &Container) -> bool {
     let mut labels = container.labels();
-    container.health().is_some() && !labels.any(|(label, _)| label.starts_with(CHECK_KIND))
+    container.health().is_some() && !labels.any(|(label, _)| label.starts_with(CHECK_KIND_LABEL))
 }
 
 /// Returns a diagnostic if the service record cannot be announced.
 fn rejection_diagnostic(
     container: &Container,
-    naming: &Naming,
+    naming: &ServiceNaming,
     service: &Service,
 ) -> Option<Diagnostic> {
     let remark = Diagnostic::new(format!("it is ignored: {}", rejection_reason(service)?));
@@ -341,17 +348,21 @@ fn rejection_diagnostic(
 }
 
 /// Returns a diagnostic if the name label is empty or has surrounding whitespace.
-fn name_diagnostic(container: &Container, naming: &Naming, name: &str) -> Option<Diagnostic> {
+fn name_diagnostic(
+    container: &Container,
+    naming: &ServiceNaming,
+    name: &str,
+) -> Option<Diagnostic> {
     let label = naming
         .label()
-        .filter(|_| project::name(container).is_none())?;
+        .filter(|_| project::qualified_name(container).is_none())?;
     let value = container.label(label)?;
     if name.is_empty() {
         let text = format!("label {label} is empty, so the service has no name");
         Some(Diagnostic::new(text).set_label(label, container.display_name()))
     } else if name != value {
         let reason = "has spaces around the name, which are ignored";
-        Some(ignored_label(label, value, reason).set_label(label, name))
+        Some(ignored_label_diagnostic(label, value, reason).set_label(label, name))
     } else {
         None
     }
@@ -371,8 +382,8 @@ fn own_network(container: &Container, advertise_ip: IpAddr) -> Option<ContainerN
     }
     let names = [
         Some(container.display_name()),
-        container.label(compose::SERVICE),
-        container.label(SWARM_SERVICE),
+        container.label(compose::SERVICE_LABEL),
+        container.label(SWARM_SERVICE_LABEL),
     ];
     let names = names.into_iter().flatten();
     Some(ContainerNetworkInfo {
@@ -397,88 +408,98 @@ fn created_at(container: &Container) -> Timestamp {
     Timestamp::from_unix_nanos(i128::from(container.created.unwrap_or_default()) * 1_000_000_000)
 }
 
-fn proxy_mode(container: &Container, warnings: &mut Vec<Diagnostic>) -> String {
+fn parse_proxy_mode(container: &Container, warnings: &mut Vec<Diagnostic>) -> String {
     // Project services default to TCP, because their clients expect a plain Docker network.
-    let default = project::name(container).map_or(ProxyMode::Http, |_| ProxyMode::Tcp);
+    let default = project::qualified_name(container).map_or(ProxyMode::Http, |_| ProxyMode::Tcp);
     let value = container
-        .label(PROXY_MODE)
+        .label(PROXY_MODE_LABEL)
         .unwrap_or_else(|| default.as_str());
     if let Some(mode) = ProxyMode::parse(value) {
         return mode.as_str().to_owned();
     }
     // The record keeps the invalid value. Suggest `tcp`, which works for every protocol.
     let reason = "is not one of http, tcp, ws; proxies ignore it";
-    warnings.push(ignored_label(PROXY_MODE, value, reason).set_label(PROXY_MODE, "tcp"));
+    warnings.push(
+        ignored_label_diagnostic(PROXY_MODE_LABEL, value, reason)
+            .set_label(PROXY_MODE_LABEL, "tcp"),
+    );
     value.to_owned()
 }
 
-fn weight(container: &Container, warnings: &mut Vec<Diagnostic>) -> Option<u8> {
-    let value = container.label(WEIGHT).filter(|value| !value.is_empty())?;
+fn parse_weight(container: &Container, warnings: &mut Vec<Diagnostic>) -> Option<u8> {
+    let value = container
+        .label(WEIGHT_LABEL)
+        .filter(|value| !value.is_empty())?;
     let weight = value.parse().ok().filter(|weight| *weight > 0);
     if weight.is_none() {
         let reason = "is not a number from 1 to 255 and is ignored";
-        warnings.push(ignored_label(WEIGHT, value, reason));
+        warnings.push(ignored_label_diagnostic(WEIGHT_LABEL, value, reason));
     }
     weight
 }
 
-fn locality(container: &Container, warnings: &mut Vec<Diagnostic>) -> Option<LocalityPolicy> {
-    match LocalityPolicy::parse(container.label(LOCALITY)?) {
+fn parse_locality(container: &Container, warnings: &mut Vec<Diagnostic>) -> Option<LocalityPolicy> {
+    match LocalityPolicy::parse(container.label(LOCALITY_LABEL)?) {
         Ok(policy) => policy,
         Err(value) => {
             let reason = "is not one of any, host, zone and is ignored";
-            warnings.push(ignored_label(LOCALITY, value, reason));
+            warnings.push(ignored_label_diagnostic(LOCALITY_LABEL, value, reason));
             None
         }
     }
 }
 
-fn check_spec(container: &Container, warnings: &mut Vec<Diagnostic>) -> CheckSpec {
+fn parse_check_spec(container: &Container, warnings: &mut Vec<Diagnostic>) -> CheckSpec {
     let mut headers = Vec::new();
     for (label, value) in container.labels() {
-        let Some(name) = label.strip_prefix(CHECK_HEADER) else {
+        let Some(name) = label.strip_prefix(CHECK_HEADER_LABEL_PREFIX) else {
             continue;
         };
-        if let Some(value) = check_value(label, value, warnings) {
+        if let Some(value) = validate_check_value(label, value, warnings) {
             headers.push((name.to_owned(), value));
         }
     }
-    let labelled = check_label(container, CHECK_KIND, warnings).map(normalised_kind);
-    let follows_engine = project::name(container).is_some() && container.health().is_some();
+    let labelled = read_check_label(container, CHECK_KIND_LABEL, warnings).map(normalised_kind);
+    let follows_engine =
+        project::qualified_name(container).is_some() && container.health().is_some();
     CheckSpec {
-        kind: labelled.or_else(|| follows_engine.then(|| DOCKER_CHECK.to_owned())),
-        args: check_label(container, CHECK_ARGS, warnings),
+        kind: labelled.or_else(|| follows_engine.then(|| DOCKER_CHECK_KIND.to_owned())),
+        args: read_check_label(container, CHECK_ARGS_LABEL, warnings),
         headers: CheckHeaders(headers.into_iter().collect()),
-        interval: check_label(container, CHECK_INTERVAL, warnings),
-        timeout: check_label(container, CHECK_TIMEOUT, warnings),
-        rise: check_label(container, CHECK_RISE, warnings),
-        fall: check_label(container, CHECK_FALL, warnings),
+        interval: read_check_label(container, CHECK_INTERVAL_LABEL, warnings),
+        timeout: read_check_label(container, CHECK_TIMEOUT_LABEL, warnings),
+        rise: read_check_label(container, CHECK_RISE_LABEL, warnings),
+        fall: read_check_label(container, CHECK_FALL_LABEL, warnings),
     }
 }
 
-/// Normalises the spelling of [`DOCKER_CHECK`]. The watcher compares against that constant to
+/// Normalises the spelling of [`DOCKER_CHECK_KIND`]. The watcher compares against that constant to
 /// decide whether to fetch Docker's health result.
 fn normalised_kind(kind: String) -> String {
-    if kind.trim().eq_ignore_ascii_case(DOCKER_CHECK) {
-        DOCKER_CHECK.to_owned()
+    if kind.trim().eq_ignore_ascii_case(DOCKER_CHECK_KIND) {
+        DOCKER_CHECK_KIND.to_owned()
     } else {
         kind
     }
 }
 
-fn check_label(
+fn read_check_label(
     container: &Container,
     label: &str,
     warnings: &mut Vec<Diagnostic>,
 ) -> Option<String> {
-    check_value(label, container.label(label)?, warnings)
+    validate_check_value(label, container.label(label)?, warnings)
 }
 
 /// Validates the value of a health check label; `None` if it is empty or unusable.
-fn check_value(label: &str, value: &str, warnings: &mut Vec<Diagnostic>) -> Option<String> {
+fn validate_check_value(
+    label: &str,
+    value: &str,
+    warnings: &mut Vec<Diagnostic>,
+) -> Option<String> {
     let bytes = value.len();
-    let reason = if bytes > CHECK_BYTES_MAX {
-        format!("is {bytes} bytes long and is ignored; at most {CHECK_BYTES_MAX} are read")
+    let reason = if bytes > CHECK_LABEL_BYTES_MAX {
+        format!("is {bytes} bytes long and is ignored; at most {CHECK_LABEL_BYTES_MAX} are read")
     } else if value.contains('\0') {
         "contains a NUL character and is ignored".to_owned()
     } else {
@@ -489,7 +510,7 @@ fn check_value(label: &str, value: &str, warnings: &mut Vec<Diagnostic>) -> Opti
 }
 
 /// Parses the port in a label's suffix. Only the canonical form is accepted, not `080` or `+80`.
-fn container_port(suffix: &str) -> Option<u16> {
+fn parse_port_suffix(suffix: &str) -> Option<u16> {
     let port: u16 = suffix.parse().ok()?;
     (port != 0 && port.to_string() == suffix).then_some(port)
 }
@@ -501,7 +522,7 @@ fn event_listener_url(
     service: &Service,
     warnings: &mut Vec<Diagnostic>,
 ) -> Option<String> {
-    let value = container.label(LISTENER)?;
+    let value = container.label(LISTENER_LABEL)?;
     let mut ports = service.port_list().iter();
     let reason = match value.parse::<u16>() {
         Err(_) => "it is not a port from 1 to 65535",
@@ -515,23 +536,24 @@ fn event_listener_url(
         }
     };
     let reason = format!("has no effect: {reason}");
-    warnings.push(ignored_label(LISTENER, value, &reason));
+    warnings.push(ignored_label_diagnostic(LISTENER_LABEL, value, &reason));
     None
 }
 
-fn misspelt_labels(
+fn misspelt_label_diagnostics(
     container: &Container,
     context: MappingContext<'_>,
 ) -> impl Iterator<Item = Diagnostic> {
     let open = remedy::unlabelled_ports(container);
-    let labels = container
-        .labels()
-        .filter(|(label, _)| !label.starts_with(CHECK_HEADER) && !label.starts_with(SERVICE_PORT));
+    let labels = container.labels().filter(|(label, _)| {
+        !label.starts_with(CHECK_HEADER_LABEL_PREFIX)
+            && !label.starts_with(SERVICE_PORT_LABEL_PREFIX)
+    });
     labels.filter_map(move |(label, value)| {
-        let meant = typos::suggest_label(label, context.naming.label(), &LABELS, &open)?;
+        let meant = typos::suggest_label(label, context.naming.label(), &KNOWN_LABELS, &open)?;
         let remark = Diagnostic::new(format!(
             "unknown label {label}={}; did you mean {meant}?",
-            excerpt(value)
+            redacted_excerpt(value)
         ));
         Some(match meant.split(' ').next() {
             // The suggestion has no concrete port, so no fix can be offered.

@@ -67,10 +67,10 @@ use tokio_util::sync::CancellationToken;
 use self::watcher::DockerWatcher;
 pub use self::{
     bridges::{BridgeNetworks, bridge_networks},
-    clients::{ClientContainer, Gateway, client_containers},
+    clients::{ClientContainer, GatewayPresence, client_containers},
     diagnose::{ContainerDiagnosis, diagnose_containers},
     labels::LabelRules,
-    names::Naming,
+    names::ServiceNaming,
 };
 use super::{SourceSender, Sources};
 
@@ -80,7 +80,7 @@ pub struct DockerConfig {
     /// Address of the Docker daemon.
     pub endpoint: EngineEndpoint,
     /// Rule for the names of services.
-    pub naming: Naming,
+    pub naming: ServiceNaming,
     /// Rules for labels.
     pub rules: LabelRules,
     /// How long instances stay announced while the daemon is unreachable; `None` means forever.
@@ -98,7 +98,7 @@ pub struct DockerConfig {
 }
 
 impl DockerConfig {
-    fn context(&self) -> labels::MappingContext<'_> {
+    fn mapping_context(&self) -> labels::MappingContext<'_> {
         labels::MappingContext {
             hostname: &self.hostname,
             advertise_ip: self.advertise_ip,
@@ -120,7 +120,8 @@ pub async fn run(
     shutdown: CancellationToken,
 ) {
     let client = DockerClient::new(config.endpoint.clone(), resolver.clone());
-    let published = published::follow(client, config.host_tx.clone(), config.sources_tx.clone());
+    let published =
+        published::watch_published_ports(client, config.host_tx.clone(), config.sources_tx.clone());
     let mut watcher = DockerWatcher::new(config, resolver, events);
     tokio::select! {
         // Poll `published` first: it must set `awaits_published` before the watcher ends the wait

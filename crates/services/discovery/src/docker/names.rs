@@ -10,7 +10,7 @@ use sys::text::invisible;
 
 /// Rule for the names of services.
 #[derive(Debug, Clone)]
-pub enum Naming {
+pub enum ServiceNaming {
     /// Use the value of this label, or the image reference if the label is missing.
     Label(String),
     /// Use the first capture group of a match on the container's name (which begins with a slash),
@@ -19,22 +19,22 @@ pub enum Naming {
 }
 
 /// The default name label, as in Go Sidecar.
-const LABEL_DEFAULT: &str = "ServiceName";
+const DEFAULT_NAME_LABEL: &str = "ServiceName";
 /// Maximum size of a compiled pattern, in bytes: names are matched at every listing.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 
-impl Default for Naming {
+impl Default for ServiceNaming {
     fn default() -> Self {
-        Self::Label(LABEL_DEFAULT.to_owned())
+        Self::Label(DEFAULT_NAME_LABEL.to_owned())
     }
 }
 
-impl Naming {
+impl ServiceNaming {
     /// Naming by a pattern with at least one group, such as `^/(.+)(-[0-9a-z]{7,14})$`.
     ///
     /// # Errors
     /// Returns the reason why the pattern is invalid.
-    pub fn pattern(text: &str) -> Result<Self, String> {
+    pub fn from_pattern(text: &str) -> Result<Self, String> {
         let compiled = regex::RegexBuilder::new(text)
             .size_limit(PATTERN_BYTES_MAX)
             .build();
@@ -58,8 +58,8 @@ impl Naming {
     }
 
     /// The name of a container's service.
-    pub(super) fn name<'a>(&self, container: &'a Container) -> &'a str {
-        if let Some(name) = project::name(container) {
+    pub(super) fn service_name<'a>(&self, container: &'a Container) -> &'a str {
+        if let Some(name) = project::qualified_name(container) {
             return name;
         }
         match self {
@@ -82,13 +82,13 @@ mod tests {
     use super::*;
     use crate::docker::fixtures::parse;
 
-    fn named(naming: &Naming, container: serde_json::Value) -> String {
-        naming.name(&parse(container)).to_owned()
+    fn named(naming: &ServiceNaming, container: serde_json::Value) -> String {
+        naming.service_name(&parse(container)).to_owned()
     }
 
     #[test]
     fn pattern_takes_its_group_or_falls_back_to_the_image() {
-        let naming = Naming::pattern("^/(.+)(-[0-9a-z]{7,14})$").unwrap();
+        let naming = ServiceNaming::from_pattern("^/(.+)(-[0-9a-z]{7,14})$").unwrap();
         let container =
             |name: &str| json!({"Id": "a", "Names": [name], "Image": "acme/checkout:1.8.2"});
         for (name, service) in [
@@ -100,7 +100,7 @@ mod tests {
             assert_eq!(named(&naming, container(name)), service, "{name}");
         }
         // A group that takes no part in the match gives no name.
-        let naming = Naming::pattern("^/(x)?").unwrap();
+        let naming = ServiceNaming::from_pattern("^/(x)?").unwrap();
         let name = named(&naming, container("/checkout"));
         assert_eq!(name, "acme/checkout:1.8.2");
         assert_eq!(named(&naming, json!({"Id": "a", "Image": "i"})), "i");
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn name_label_is_configurable() {
-        let naming = Naming::Label("app".to_owned());
+        let naming = ServiceNaming::Label("app".to_owned());
         let labels = |labels| json!({"Id": "a", "Image": "i:1", "Labels": labels});
         assert_eq!(named(&naming, labels(json!({"app": "web"}))), "web");
         assert_eq!(named(&naming, labels(json!({"app": ""}))), "");
@@ -123,7 +123,7 @@ mod tests {
             ("^/(.+", "unclosed group"),
             (r"(\w{500}){500}", "size limit"),
         ] {
-            let error = Naming::pattern(pattern).unwrap_err();
+            let error = ServiceNaming::from_pattern(pattern).unwrap_err();
             assert!(error.contains(reason), "{pattern}: {error}");
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! No event reports a new port, so the container is polled. A poll reads the container's socket
 //! counters, and only reads the expensive socket tables if the counters changed. The counters stay
-//! equal if one port closes and another opens. Connection tests and [`ForcedReads`] cover this
-//! case.
+//! equal if one port closes and another opens. Connection tests and [`ForcedReadSchedule`] cover
+//! this case.
 //!
 //! A port that is only observed never displaces a port that the container exposes or publishes.
 
@@ -16,39 +16,39 @@ use catalog::Protocol;
 use net::container_sockets::{BoundSockets, ContainerProcess, SocketCounts};
 use tokio::time::Instant;
 
-use super::project::PORTS_MAX;
+use super::project::NAMED_PORTS_MAX;
 
 /// How long a new container is polled at the short interval.
 const START_PERIOD: Duration = Duration::from_secs(60);
 /// Polling intervals during and after the start period. A new port must work within 1 s and 10 s
 /// respectively.
-const START_INTERVAL: Duration = Duration::from_millis(200);
-const INTERVAL: Duration = Duration::from_secs(8);
-/// Intervals between forced reads ([`ForcedReads`]) for new containers and for all others. One read
-/// takes up to 7 ms.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_secs(8);
+/// Intervals between forced reads ([`ForcedReadSchedule`]) for new containers and for all others.
+/// One read takes up to 7 ms.
 const START_FORCED_READ_INTERVAL: Duration = Duration::from_millis(300);
 const FORCED_READ_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait for Docker's exit event once a container's processes have disappeared.
 const EXIT_EVENT_DELAY: Duration = Duration::from_secs(3);
 /// How often to search for the processes of a container that the agent cannot see.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(64);
+const PROCESS_SEARCH_INTERVAL: Duration = Duration::from_secs(64);
 /// How long a closed port stays announced, so that a process that restarts inside its container
 /// keeps its route.
-const CLOSED_KEPT_FOR: Duration = Duration::from_secs(60);
+const CLOSED_PORT_TTL: Duration = Duration::from_secs(60);
 /// The default ephemeral port range of a new network namespace. It is the only way to tell an
 /// unconnected UDP client socket from a server socket.
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
 /// Common reference point of all polling intervals, so that containers are polled in the same
 /// wake-up.
-static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+static POLL_EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Number and protocol of a port in a container.
 pub(super) type ContainerPort = (u16, Protocol);
 
 /// Whether the agent sees the processes of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Visibility {
+pub(super) enum ProcessVisibility {
     Visible,
     /// The last poll found no process. The container may have exited.
     Lost,
@@ -61,7 +61,7 @@ pub(super) enum Visibility {
 pub(super) struct SocketObserver {
     /// Full ID of the container.
     pub(super) id: String,
-    pub(super) visibility: Visibility,
+    pub(super) visibility: ProcessVisibility,
     pub(super) due_at: Instant,
     /// When the socket tables were last read.
     read_at: Option<Instant>,
@@ -84,21 +84,21 @@ pub(super) struct SocketObserver {
 /// Round-robin schedule of forced socket table reads, which happen even if the counters are
 /// unchanged. Their rate does not depend on the number of containers.
 #[derive(Debug, Default)]
-pub(super) struct ForcedReads {
+pub(super) struct ForcedReadSchedule {
     /// When the next forced read is due, for new containers and for all others.
     next_for_new: Option<Instant>,
     next_for_others: Option<Instant>,
 }
 
-impl ForcedReads {
+impl ForcedReadSchedule {
     /// Assigns each forced read that is due to the container that was read least recently.
-    pub(super) fn assign(&mut self, observations: &mut [SocketObserver], now: Instant) {
+    pub(super) fn assign_due_reads(&mut self, observations: &mut [SocketObserver], now: Instant) {
         for (next, pause, is_new) in [
             (&mut self.next_for_new, START_FORCED_READ_INTERVAL, true),
             (&mut self.next_for_others, FORCED_READ_INTERVAL, false),
         ] {
             let candidates = observations.iter_mut().filter(|one| {
-                one.visibility == Visibility::Visible && (now < one.starting_until) == is_new
+                one.visibility == ProcessVisibility::Visible && (now < one.starting_until) == is_new
             });
             if next.is_none_or(|at| at <= now)
                 && let Some(oldest) = candidates.min_by_key(|one| one.read_at)
@@ -115,7 +115,7 @@ impl SocketObserver {
     pub(super) fn new(id: &str, process: Option<u32>, is_new: bool, now: Instant) -> Self {
         Self {
             id: id.to_owned(),
-            visibility: Visibility::Visible,
+            visibility: ProcessVisibility::Visible,
             due_at: now,
             read_at: None,
             listeners: Vec::new(),
@@ -135,7 +135,7 @@ impl SocketObserver {
 
     /// Forces an immediate poll that reads the socket tables.
     pub(super) fn invalidate(&mut self, now: Instant) {
-        if self.visibility == Visibility::Visible {
+        if self.visibility == ProcessVisibility::Visible {
             self.counts = None;
             self.due_at = now;
         }
@@ -144,31 +144,33 @@ impl SocketObserver {
     /// Polls the container's sockets. Blocks. If they cannot be read, the known ports are kept.
     pub(super) fn poll(&mut self, now: Instant) {
         let interval = if now < self.starting_until {
-            START_INTERVAL
+            START_POLL_INTERVAL
         } else {
-            INTERVAL
+            POLL_INTERVAL
         };
         self.due_at = next_aligned_tick(interval, now);
-        self.expire(now);
-        if self.counts.is_some() && self.counts == self.process.and_then(ContainerProcess::counts) {
+        self.expire_closed_ports(now);
+        if self.counts.is_some()
+            && self.counts == self.process.and_then(ContainerProcess::socket_counts)
+        {
             return;
         }
         self.process = ContainerProcess::find(&self.id, self.process);
         // Read the counters first, so that the next poll notices a port that opens while the tables
         // are being read.
-        self.counts = self.process.and_then(ContainerProcess::counts);
+        self.counts = self.process.and_then(ContainerProcess::socket_counts);
         match self.process.and_then(|process| process.sockets(&self.id)) {
-            Some(sockets) => self.record(sockets, now),
+            Some(sockets) => self.record_sockets(sockets, now),
             None => self.record_failure(now),
         }
     }
 
-    fn expire(&mut self, now: Instant) {
+    fn expire_closed_ports(&mut self, now: Instant) {
         self.ports
-            .retain(|(_, closed_at)| closed_at.is_none_or(|at| now < at + CLOSED_KEPT_FOR));
+            .retain(|(_, closed_at)| closed_at.is_none_or(|at| now < at + CLOSED_PORT_TTL));
     }
 
-    fn record(&mut self, sockets: BoundSockets, now: Instant) {
+    fn record_sockets(&mut self, sockets: BoundSockets, now: Instant) {
         let known = self.ports();
         // The first read needs no confirmation: a restarted agent must not withdraw a port that the
         // previous agent announced.
@@ -185,12 +187,12 @@ impl SocketObserver {
             // Schedule an early poll to confirm new UDP ports, but not twice in a row: a busy DNS
             // resolver always has unconfirmed ports.
             if self.unconfirmed.is_empty() {
-                self.due_at = now + START_INTERVAL;
+                self.due_at = now + START_POLL_INTERVAL;
             }
         }
         let closed = self.ports.iter().filter(|(port, _)| !open.contains(port));
         let closed = closed.map(|(port, closed_at)| (*port, closed_at.or(Some(now))));
-        let room = PORTS_MAX.saturating_sub(open.len());
+        let room = NAMED_PORTS_MAX.saturating_sub(open.len());
         self.ports = open
             .iter()
             .map(|port| (*port, None))
@@ -200,16 +202,17 @@ impl SocketObserver {
         self.unconfirmed = unconfirmed;
         self.listeners = sockets.tcp;
         self.read_at = Some(now);
-        self.visibility = Visibility::Visible;
+        self.visibility = ProcessVisibility::Visible;
     }
 
     fn record_failure(&mut self, now: Instant) {
         self.counts = None;
         (self.visibility, self.due_at) = match self.visibility {
-            Visibility::Visible => (Visibility::Lost, now + EXIT_EVENT_DELAY),
-            Visibility::Lost | Visibility::Hidden => {
-                (Visibility::Hidden, next_aligned_tick(SEARCH_INTERVAL, now))
-            }
+            ProcessVisibility::Visible => (ProcessVisibility::Lost, now + EXIT_EVENT_DELAY),
+            ProcessVisibility::Lost | ProcessVisibility::Hidden => (
+                ProcessVisibility::Hidden,
+                next_aligned_tick(PROCESS_SEARCH_INTERVAL, now),
+            ),
         };
     }
 }
@@ -229,11 +232,11 @@ fn server_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
     });
     let ports =
         BTreeSet::from_iter(reachable.map(|(address, protocol)| (address.port(), protocol)));
-    ports.into_iter().take(PORTS_MAX + 1).collect()
+    ports.into_iter().take(NAMED_PORTS_MAX + 1).collect()
 }
 
 fn next_aligned_tick(interval: Duration, now: Instant) -> Instant {
-    let past = now.saturating_duration_since(*EPOCH).as_nanos() % interval.as_nanos();
+    let past = now.saturating_duration_since(*POLL_EPOCH).as_nanos() % interval.as_nanos();
     now + interval - Duration::from_nanos(u64::try_from(past).unwrap_or_default())
 }
 
@@ -254,17 +257,17 @@ mod tests {
 
     fn observed(tcp: &str, udp: &str, now: Instant) -> SocketObserver {
         let mut observation = SocketObserver::new("a", None, false, now);
-        observation.record(sockets(tcp, udp), now);
+        observation.record_sockets(sockets(tcp, udp), now);
         observation
     }
 
     #[test]
     fn turns_follow_the_clock_and_not_the_number_of_polls() {
-        let (start, mut turns) = (Instant::now(), ForcedReads::default());
+        let (start, mut turns) = (Instant::now(), ForcedReadSchedule::default());
         for (seconds, is_read) in [(1, true), (2, false), (30, false), (31, true)] {
             let mut observations = [observed("", "", start)];
             let now = start + Duration::from_secs(seconds);
-            turns.assign(&mut observations, now);
+            turns.assign_due_reads(&mut observations, now);
             assert_eq!(observations[0].due_at == now, is_read, "{seconds}");
         }
     }
@@ -284,10 +287,10 @@ mod tests {
     fn new_udp_port_needs_a_second_read() {
         let now = Instant::now();
         let mut observation = observed("", "", now);
-        observation.record(sockets("", "0.0.0.0:53 0.0.0.0:2001"), now);
+        observation.record_sockets(sockets("", "0.0.0.0:53 0.0.0.0:2001"), now);
         assert_eq!(observation.ports(), []);
-        assert_eq!(observation.due_at, now + START_INTERVAL);
-        observation.record(sockets("", "0.0.0.0:53 0.0.0.0:2002"), now);
+        assert_eq!(observation.due_at, now + START_POLL_INTERVAL);
+        observation.record_sockets(sockets("", "0.0.0.0:53 0.0.0.0:2002"), now);
         assert_eq!(observation.ports(), [(53, Udp)]);
     }
 
@@ -295,22 +298,22 @@ mod tests {
     fn closed_port_stays_for_a_while_unless_open_ones_need_its_room() {
         let now = Instant::now();
         let mut observation = observed("[::]:80 [::]:81", "", now);
-        observation.record(sockets("[::]:81", ""), now);
-        observation.expire(now + CLOSED_KEPT_FOR / 2);
+        observation.record_sockets(sockets("[::]:81", ""), now);
+        observation.expire_closed_ports(now + CLOSED_PORT_TTL / 2);
         assert_eq!(observation.ports(), [(80, Tcp), (81, Tcp)]);
-        observation.expire(now + CLOSED_KEPT_FOR);
+        observation.expire_closed_ports(now + CLOSED_PORT_TTL);
         assert_eq!(observation.ports(), [(81, Tcp)]);
         let many = String::from_iter((1000..2000).map(|port| format!("[::]:{port} ")));
-        observation.record(sockets(&many, ""), now);
+        observation.record_sockets(sockets(&many, ""), now);
         assert_eq!(observation.ports()[0], (1000, Tcp));
-        assert_eq!(observation.ports().len(), PORTS_MAX + 1);
+        assert_eq!(observation.ports().len(), NAMED_PORTS_MAX + 1);
     }
 
     #[test]
     fn unreadable_container_keeps_its_ports_and_is_hidden_at_the_second_poll() {
         let now = Instant::now();
         let mut observation = observed("[::]:80", "", now);
-        for expected in [Visibility::Lost, Visibility::Hidden] {
+        for expected in [ProcessVisibility::Lost, ProcessVisibility::Hidden] {
             observation.record_failure(now);
             assert_eq!(observation.visibility, expected);
             assert_eq!(observation.ports(), [(80, Tcp)]);

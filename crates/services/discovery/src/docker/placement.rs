@@ -19,16 +19,16 @@ use super::{compose, project};
 use crate::parse_bool;
 
 /// Label of the volume, with a [`StoredPlacement`] as JSON.
-pub const LABEL: &str = "SidecarComposeChoice";
+pub const PLACEMENT_LABEL: &str = "SidecarComposeChoice";
 /// Version of the label's format. Adding a key that older releases can ignore does not change it.
-pub const VERSION: u32 = 1;
+pub const PLACEMENT_FORMAT_VERSION: u32 = 1;
 /// Compose's label that lists, comma-separated, the files of the `up` that created a container.
-pub const FILES: &str = "com.docker.compose.project.config_files";
+pub const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 
 /// The fields of the placement label that all format versions share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementHeader {
-    /// See [`VERSION`].
+    /// See [`PLACEMENT_FORMAT_VERSION`].
     pub version: u32,
     /// The Compose project name.
     pub project: String,
@@ -114,7 +114,9 @@ pub struct Peer {
 
 impl StoredPlacement {
     /// Returns the latest placement of each project found on these volumes.
-    pub fn latest<'a>(volumes: impl IntoIterator<Item = &'a Volume>) -> BTreeMap<String, Self> {
+    pub fn latest_by_project<'a>(
+        volumes: impl IntoIterator<Item = &'a Volume>,
+    ) -> BTreeMap<String, Self> {
         let mut latest = BTreeMap::<String, Self>::new();
         for choice in volumes.into_iter().filter_map(Self::from_volume) {
             let known = latest.get(&choice.head.project);
@@ -127,17 +129,17 @@ impl StoredPlacement {
 
     /// Decodes the placement from a volume's label; `None` if the volume holds no valid placement.
     pub fn from_volume(volume: &Volume) -> Option<Self> {
-        let label: Value = sys::json::decode(volume.label(LABEL)?).ok()?;
+        let label: Value = sys::json::decode(volume.label(PLACEMENT_LABEL)?).ok()?;
         let head = PlacementHeader::deserialize(&label).ok()?;
         let body = match head.version {
-            ..=VERSION => Some(PlacementBody::deserialize(&label["choice"]).ok()?),
+            ..=PLACEMENT_FORMAT_VERSION => Some(PlacementBody::deserialize(&label["choice"]).ok()?),
             _ => None,
         };
         Some(Self { head, body })
     }
 
     /// Encodes the placement as the value of the volume label.
-    pub fn label(&self) -> String {
+    pub fn to_label_value(&self) -> String {
         let mut label = serde_json::json!(self.head);
         label["choice"] = serde_json::json!(self.body);
         label.to_string()
@@ -146,7 +148,7 @@ impl StoredPlacement {
 
 /// The placements stored in Docker, and the running Compose containers.
 #[derive(Debug, Default)]
-pub(super) struct Projects {
+pub(super) struct ComposeProjects {
     pub(super) placements: BTreeMap<String, StoredPlacement>,
     /// Running Compose containers, by full ID.
     containers: BTreeMap<String, Container>,
@@ -155,7 +157,7 @@ pub(super) struct Projects {
     known_multi_host: BTreeSet<String>,
 }
 
-impl Projects {
+impl ComposeProjects {
     /// Applies a complete listing, stopped containers included.
     pub(super) fn apply_listing<'a>(
         &mut self,
@@ -173,7 +175,7 @@ impl Projects {
         let Some(name) = compose::compose_project_name(container) else {
             return;
         };
-        if has_override(container) {
+        if has_override_file(container) {
             self.known_multi_host.insert(name.to_owned());
         }
         if !container.is_stopped() && !compose::is_one_off(container) {
@@ -197,7 +199,7 @@ impl Projects {
 
     /// Whether the service of a container is one of [`PlacementBody::portless`].
     pub(super) fn is_portless(&self, container: &Container) -> bool {
-        let service = container.label(compose::SERVICE).unwrap_or_default();
+        let service = container.label(compose::SERVICE_LABEL).unwrap_or_default();
         self.placement_of(container)
             .is_some_and(|choice| choice.portless.contains(service))
     }
@@ -234,13 +236,16 @@ impl Projects {
                 choice: choice.and_then(|choice| choice.body.as_ref()),
                 is_stored: choice.is_some(),
                 with_override: Vec::from_iter(
-                    containers.iter().copied().filter(|one| has_override(one)),
+                    containers
+                        .iter()
+                        .copied()
+                        .filter(|one| has_override_file(one)),
                 ),
             };
             facts.absent_stand_ins.extend(project.absent_stand_ins());
             facts.direct.extend(project.direct_services());
             for container in containers {
-                facts.uncovered.extend(project.find_uncovered(container));
+                facts.uncovered.extend(project.find_unplaced(container));
                 if let Some((service, known)) = project.pending_service(container) {
                     if container.health().is_some() {
                         facts.blocking.insert(service.clone());
@@ -269,20 +274,20 @@ struct MultiHostProject<'a> {
 }
 
 impl MultiHostProject<'_> {
-    fn find_uncovered(&self, container: &Container) -> Option<(String, UnplacedContainer)> {
-        let service = container.label(compose::SERVICE)?;
+    fn find_unplaced(&self, container: &Container) -> Option<(String, UnplacedContainer)> {
+        let service = container.label(compose::SERVICE_LABEL)?;
         let in_file = self
             .choice
             .and_then(|choice| choice.has_data.get(service).copied());
         let coverage = match self.choice {
-            _ if container.label(project::STAND_IN).is_some() => return None,
-            Some(choice) if has_override(container) && choice.tools.contains(service) => {
+            _ if container.label(project::STAND_IN_LABEL).is_some() => return None,
+            Some(choice) if has_override_file(container) && choice.tools.contains(service) => {
                 PlacementStatus::Tool
             }
-            _ if has_override(container) => return None,
+            _ if has_override_file(container) => return None,
             Some(choice) if choice.local.contains(service) => PlacementStatus::PlacedHere,
             _ if in_file.is_some() => PlacementStatus::PlacedElsewhere,
-            _ if self.is_of_another_file(container) => return None,
+            _ if self.is_from_other_compose_file(container) => return None,
             _ if self.is_stored || !self.with_override.is_empty() => PlacementStatus::Unknown,
             _ => PlacementStatus::FormerPlacement,
         };
@@ -291,7 +296,7 @@ impl MultiHostProject<'_> {
                 || in_file
                     .unwrap_or_else(|| container.mounts().iter().any(project::is_data_directory))
         };
-        let labelled = container.label(project::DATA).and_then(parse_bool);
+        let labelled = container.label(project::DATA_LABEL).and_then(parse_bool);
         let uncovered = UnplacedContainer {
             container: container.display_name().to_owned(),
             has_data: labelled.unwrap_or_else(has_mount),
@@ -310,7 +315,8 @@ impl MultiHostProject<'_> {
         };
         let closed = |peer: &Peer| {
             peer.ingress.as_ref().filter(|name| is_absent(name))?;
-            project::name(self.running_containers(&peer.service).first()?).map(str::to_owned)
+            project::qualified_name(self.running_containers(&peer.service).first()?)
+                .map(str::to_owned)
         };
         let peers = self.peers().iter();
         peers
@@ -334,8 +340,9 @@ impl MultiHostProject<'_> {
         let mut callers = self.peers().iter().filter(|caller| {
             caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
         });
-        let caller = callers
-            .find_map(|caller| project::name(self.running_containers(&caller.service).first()?))?;
+        let caller = callers.find_map(|caller| {
+            project::qualified_name(self.running_containers(&caller.service).first()?)
+        })?;
         Some(format!("{}/{}", caller.split_once('/')?.0, callee.service))
     }
 
@@ -346,15 +353,15 @@ impl MultiHostProject<'_> {
     /// Returns the running containers of `service` that were created with the override file.
     fn running_containers(&self, service: &str) -> Vec<&Container> {
         let mut containers = self.with_override.clone();
-        containers.retain(|container| container.label(compose::SERVICE) == Some(service));
+        containers.retain(|container| container.label(compose::SERVICE_LABEL) == Some(service));
         containers
     }
 
-    fn is_of_another_file(&self, container: &Container) -> bool {
+    fn is_from_other_compose_file(&self, container: &Container) -> bool {
         let mut siblings = self.with_override.iter().copied();
         let own = self.choice.map(|choice| &*choice.file);
-        let own = own.or_else(|| siblings.find_map(first_file));
-        own.zip(first_file(container))
+        let own = own.or_else(|| siblings.find_map(first_compose_file));
+        own.zip(first_compose_file(container))
             .is_some_and(|(own, other)| own != other)
     }
 
@@ -365,7 +372,7 @@ impl MultiHostProject<'_> {
     /// stand-in without a check may intentionally have no service behind it, so it only counts as
     /// waiting if the service is stateful.
     fn pending_service(&self, container: &Container) -> Option<(String, BTreeSet<String>)> {
-        let name = container.label(project::STAND_IN)?;
+        let name = container.label(project::STAND_IN_LABEL)?;
         let service = name.rsplit('/').next()?;
         let has_data = self
             .choice
@@ -378,7 +385,7 @@ impl MultiHostProject<'_> {
         }
         let stored = self.choice.iter().flat_map(|choice| choice.has_data.keys());
         let labels = self.with_override.iter().flat_map(|sibling| {
-            [project::SERVICES, compose::SERVICE].map(|label| sibling.label(label))
+            [project::SERVICES_LABEL, compose::SERVICE_LABEL].map(|label| sibling.label(label))
         });
         let labelled = labels.flatten().flat_map(|names| names.split(','));
         let services = stored.cloned().chain(labelled.map(str::to_owned));
@@ -387,12 +394,13 @@ impl MultiHostProject<'_> {
 }
 
 /// Whether Compose created the container with our override file.
-pub(super) fn has_override(container: &Container) -> bool {
-    project::name(container).is_some() || container.label(project::STAND_IN).is_some()
+pub(super) fn has_override_file(container: &Container) -> bool {
+    project::qualified_name(container).is_some()
+        || container.label(project::STAND_IN_LABEL).is_some()
 }
 
-fn first_file(container: &Container) -> Option<&str> {
-    let path = container.label(FILES)?.split(',').next()?;
+fn first_compose_file(container: &Container) -> Option<&str> {
+    let path = container.label(CONFIG_FILES_LABEL)?.split(',').next()?;
     path.rsplit('/').next()
 }
 

@@ -11,32 +11,32 @@ use docker::{Container, ContainerMount};
 use crate::parse_bool;
 
 /// Label with the name of the service, such as `shop/db`.
-pub const NAME: &str = "SidecarCompose";
+pub const SERVICE_NAME_LABEL: &str = "SidecarCompose";
 /// Label with the comma-separated services of the project.
-pub const SERVICES: &str = "SidecarComposeServices";
+pub const SERVICES_LABEL: &str = "SidecarComposeServices";
 /// Label that says whether the container is stateful. Without it, a container counts as stateful if
 /// it has a writable volume that is not scratch space.
-pub const DATA: &str = "SidecarData";
-/// Value of [`DATA`] for a stateful container that is allowed to serve alongside copies on other
-/// hosts.
-pub const ACCEPTED_COPY: &str = "copy";
+pub const DATA_LABEL: &str = "SidecarData";
+/// Value of [`DATA_LABEL`] for a stateful container that is allowed to serve alongside copies on
+/// other hosts.
+pub const DATA_LABEL_COPY_VALUE: &str = "copy";
 /// Label of a stand-in, with the name of its service.
-pub const STAND_IN: &str = "SidecarStandIn";
+pub const STAND_IN_LABEL: &str = "SidecarStandIn";
 /// Label of a service whose ports are published on the host by a stand-in (a forwarding container).
-pub const INGRESS: &str = "SidecarIngress";
+pub const INGRESS_LABEL: &str = "SidecarIngress";
 /// Label of a service that the containers of its host call without a stand-in.
-pub const DIRECT: &str = "SidecarDirect";
+pub const DIRECT_LABEL: &str = "SidecarDirect";
 /// Label of a job that takes a lock. The value lists its dependencies, comma-separated.
-pub const JOB: &str = "SidecarComposeJob";
+pub const JOB_LABEL: &str = "SidecarComposeJob";
 /// Label of a snapshot, holding the description of its container. On a container created by a
 /// rollback, the label is present but empty.
-pub const SNAPSHOT: &str = "SidecarPrevious";
+pub const SNAPSHOT_LABEL: &str = "SidecarPrevious";
 /// Label of a container that forwards a service's temporary address. The value is the Compose
 /// project and service, as in `shop/web`.
-pub const FORWARDER: &str = "SidecarForwarder";
+pub const FORWARDER_LABEL: &str = "SidecarForwarder";
 /// Maximum number of a container's named ports (the ports that stand-ins forward to). Each needs a
 /// socket in every stand-in.
-pub const PORTS_MAX: usize = 128;
+pub const NAMED_PORTS_MAX: usize = 128;
 
 /// Host-specific system directories, in which no application keeps its data.
 const SYSTEM_DIRECTORIES: [&str; 9] = [
@@ -66,14 +66,16 @@ pub(super) fn is_data_directory(mount: &ContainerMount) -> bool {
 
 /// Returns the container's `PROJECT/SERVICE` name; `None` if it is not part of a multi-host
 /// project.
-pub(super) fn name(container: &Container) -> Option<&str> {
-    container.label(NAME).filter(|name| name.contains('/'))
+pub(super) fn qualified_name(container: &Container) -> Option<&str> {
+    container
+        .label(SERVICE_NAME_LABEL)
+        .filter(|name| name.contains('/'))
 }
 
 /// If the container is a running stand-in, returns the service that it stands in for. Lock
 /// containers have the same label but a different command.
 pub(super) fn stand_in_service(container: &Container) -> Option<&str> {
-    let service = container.label(STAND_IN)?;
+    let service = container.label(STAND_IN_LABEL)?;
     (container.is_running() && container.first_argument() == Some("stand-in")).then_some(service)
 }
 
@@ -81,7 +83,7 @@ pub(super) fn stand_in_service(container: &Container) -> Option<&str> {
 /// project, and must not use the `host` or `none` network. Docker's DNS does not resolve such
 /// containers either.
 pub(super) fn has_named_ports(container: &Container) -> bool {
-    name(container).is_some()
+    qualified_name(container).is_some()
         && container
             .networks()
             .all(|(network, _)| !["host", "none"].contains(&network))
@@ -109,32 +111,34 @@ pub(super) fn all_ports(
     exposed.iter().chain(others).copied().collect()
 }
 
-/// Returns the ports that stand-ins forward to: [`all_ports`], capped at [`PORTS_MAX`].
+/// Returns the ports that stand-ins forward to: [`all_ports`], capped at [`NAMED_PORTS_MAX`].
 pub(super) fn named_ports(
     container: &Container,
     observed: &[(u16, Protocol)],
 ) -> impl Iterator<Item = (u16, Protocol)> {
-    all_ports(container, observed).into_iter().take(PORTS_MAX)
+    all_ports(container, observed)
+        .into_iter()
+        .take(NAMED_PORTS_MAX)
 }
 
 /// Builds the project-related tags of a container's service record. `ports` are the record's ports.
-pub(super) fn tags(container: &Container, ports: &[Port]) -> Tags {
+pub(super) fn record_tags(container: &Container, ports: &[Port]) -> Tags {
     let mut traits = Tags::default();
-    if name(container).is_none() {
+    if qualified_name(container).is_none() {
         return traits;
     }
-    traits.set_project(container.label(SERVICES).unwrap_or_default());
+    traits.set_project(container.label(SERVICES_LABEL).unwrap_or_default());
     let exposed = exposed_ports(container);
     let named = ports
         .iter()
-        .filter(|port| port.is_named())
+        .filter(|port| port.is_routed_by_name())
         .filter_map(|port| Some((port.port, port.protocol()?)));
     traits.set_observed_ports(named.filter(|port| !exposed.contains(port)).count());
-    let labelled = container.label(DATA).and_then(parse_bool);
-    if container.label(DATA) == Some(ACCEPTED_COPY) {
-        traits.set_accepted_copy();
+    let labelled = container.label(DATA_LABEL).and_then(parse_bool);
+    if container.label(DATA_LABEL) == Some(DATA_LABEL_COPY_VALUE) {
+        traits.set_accepted_data_copy();
     } else if labelled.unwrap_or_else(|| container.has_data_volume()) {
-        traits.set_data();
+        traits.set_has_data();
     }
     traits
 }

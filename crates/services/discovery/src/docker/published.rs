@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Keeps the host's set of published ports up to date, including those of stopped containers, and
 /// retains it while Docker is unreachable. Runs separately from the watcher, because a new
 /// container starts within milliseconds. The initial routes wait for the first attempt.
-pub(super) async fn follow(
+pub(super) async fn watch_published_ports(
     mut client: DockerClient,
     host_tx: watch::Sender<LocalHost>,
     sources_tx: watch::Sender<Sources>,
@@ -48,9 +48,9 @@ pub(super) async fn follow(
         .host_tx
         .send_modify(|host| host.awaits_published = true);
     loop {
-        let Err(error) = ports.follow(&mut client).await;
+        let Err(error) = ports.follow_events(&mut client).await;
         tracing::debug!(%error, "cannot follow the ports of containers");
-        ports.end_wait();
+        ports.unblock_initial_routes();
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
@@ -69,26 +69,29 @@ struct NetworkSettings {
 }
 
 impl PublishedPorts {
-    async fn follow(&mut self, client: &mut DockerClient) -> Result<Infallible, EngineError> {
-        client.negotiate().await?;
+    async fn follow_events(
+        &mut self,
+        client: &mut DockerClient,
+    ) -> Result<Infallible, EngineError> {
+        client.negotiate_api_version().await?;
 
         let mut events = client.create_and_remove_events().await?;
-        let listed = client.list().await?.containers;
+        let listed = client.list_containers().await?.containers;
         let listed: BTreeSet<String> = listed.into_iter().map(|container| container.id).collect();
         self.containers.retain(|id, _| listed.contains(id));
         for id in listed {
             if !self.containers.contains_key(&id) {
-                self.add(client, id).await;
+                self.add_container(client, id).await;
             }
         }
         self.publish(client.is_local());
-        self.end_wait();
+        self.unblock_initial_routes();
         loop {
             match events.next().await?.action {
                 EventAction::Created { id, service_ports } => {
                     self.add_created(client, id, service_ports).await;
                 }
-                EventAction::Ended(id) | EventAction::Removed(id) => {
+                EventAction::Exited(id) | EventAction::Removed(id) => {
                     drop(self.containers.remove(&id));
                 }
                 _ => continue,
@@ -97,7 +100,7 @@ impl PublishedPorts {
         }
     }
 
-    async fn add(&mut self, client: &DockerClient, id: String) {
+    async fn add_container(&mut self, client: &DockerClient, id: String) {
         if let Some(container) = client.try_inspect(&id).await {
             let settings = NetworkSettings {
                 bindings: container.port_bindings,
@@ -112,15 +115,15 @@ impl PublishedPorts {
     /// ServicePorts.
     async fn add_created(&mut self, client: &DockerClient, id: String, ports: BTreeSet<u16>) {
         let host_tx = self.host_tx.clone();
-        let mut adding = std::pin::pin!(self.add(client, id));
+        let mut adding = std::pin::pin!(self.add_container(client, id));
         if timeout(INSPECT_TIMEOUT, &mut adding).await.is_err() {
-            host_tx.send_modify(|host| host.expected = ports);
+            host_tx.send_modify(|host| host.pending_service_ports = ports);
             adding.await;
-            host_tx.send_modify(|host| host.expected.clear());
+            host_tx.send_modify(|host| host.pending_service_ports.clear());
         }
     }
 
-    fn end_wait(&self) {
+    fn unblock_initial_routes(&self) {
         self.host_tx
             .send_if_modified(|host| std::mem::take(&mut host.awaits_published));
     }

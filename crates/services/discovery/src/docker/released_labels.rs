@@ -31,7 +31,7 @@ fn released_labels_have_an_effect() {
         derived_instance(&[base, "NoSuchLabel=true"]),
         derived_instance(&[base])
     );
-    for line in sys::release_fixtures::lines("labels") {
+    for line in sys::release_fixtures::fixture_lines("labels") {
         let labels = Vec::from_iter([base].into_iter().chain(line.split(' ')));
         let (_, preconditions) = labels.split_last().unwrap();
         assert_ne!(

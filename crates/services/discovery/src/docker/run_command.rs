@@ -16,7 +16,7 @@ use super::{correction::Correction, labels};
 const LINE_BYTES_MAX: usize = 8 * 1024;
 /// Maps the JSON pointer of a setting to its `docker run` option. `{}` stands for the value, or for
 /// each element of a list.
-const OPTIONS: [(&str, &str); 24] = [
+const RUN_OPTIONS_BY_SETTING: [(&str, &str); 24] = [
     ("/HostConfig/NetworkMode", "--network {}"),
     ("/HostConfig/PublishAllPorts", "-P"),
     ("/HostConfig/Binds", "-v {}"),
@@ -49,10 +49,10 @@ const OPTIONS: [(&str, &str); 24] = [
     ("/Config/Healthcheck/Interval", "--health-interval {}ns"),
 ];
 /// Settings that are handled separately, or that follow from other settings.
-const DERIVED: &str = "Image Labels Env Cmd Entrypoint ExposedPorts PortBindings Volumes VolumesFrom Mounts \
+const DERIVED_SETTINGS: &str = "Image Labels Env Cmd Entrypoint ExposedPorts PortBindings Volumes VolumesFrom Mounts \
     AttachStdin AttachStdout AttachStderr StdinOnce ArgsEscaped ConsoleSize MaskedPaths ReadonlyPaths";
 /// Docker's default values, which need no option.
-const DEFAULTS: &str = "NetworkMode=default NetworkMode=bridge Name=no Type=json-file ShmSize=67108864 Runtime=runc \
+const DOCKER_DEFAULT_SETTINGS: &str = "NetworkMode=default NetworkMode=bridge Name=no Type=json-file ShmSize=67108864 Runtime=runc \
     IpcMode=private IpcMode=shareable CgroupnsMode=private CgroupnsMode=host";
 /// Substrings that mark a label or option as secret, whatever its value looks like.
 const SECRET_MARKERS: [&str; 6] = ["pass", "secret", "token", "key", "auth", "cred"];
@@ -71,7 +71,7 @@ pub(super) fn recreate_command(
     let mut line = RunCommand {
         old,
         image,
-        id: short_id(text(&old["Id"])),
+        id: short_id(str_or_empty(&old["Id"])),
         words: Vec::new(),
         needs_old: false,
     };
@@ -81,7 +81,7 @@ pub(super) fn recreate_command(
     let input = line.add_environment()?;
     line.add_volumes()?;
     line.add_command();
-    let name = shell_quote(text(&old["Name"]).trim_start_matches('/'));
+    let name = shell_quote(str_or_empty(&old["Name"]).trim_start_matches('/'));
     let run = format!(
         "{input}docker run -d --name {name} {}",
         line.words.join(" ")
@@ -112,15 +112,16 @@ struct RunCommand<'a> {
 
 impl<'a> RunCommand<'a> {
     fn add_options(&mut self) -> Result<(), String> {
-        let networks = entries(&self.old["NetworkSettings"]["Networks"]);
+        let networks = object_entries(&self.old["NetworkSettings"]["Networks"]);
         // Docker adds these aliases automatically.
-        let name = text(&self.old["Name"]).trim_start_matches('/');
-        let own = [self.id, name, text(&self.old["Config"]["Hostname"])];
+        let name = str_or_empty(&self.old["Name"]).trim_start_matches('/');
+        let own = [self.id, name, str_or_empty(&self.old["Config"]["Hostname"])];
         for (number, (_, network)) in networks.enumerate() {
-            let has_alias = elements(&network["Aliases"]).any(|alias| !own.contains(&text(alias)));
+            let has_alias = array_elements(&network["Aliases"])
+                .any(|alias| !own.contains(&str_or_empty(alias)));
             if number > 0
                 || has_alias
-                || entries(&network["IPAMConfig"]).any(|(_, fixed)| !is_unset(fixed))
+                || object_entries(&network["IPAMConfig"]).any(|(_, fixed)| !is_unset(fixed))
             {
                 return Err("Networks".to_owned());
             }
@@ -131,31 +132,39 @@ impl<'a> RunCommand<'a> {
 
     fn add_setting(&mut self, pointer: &str, value: &Value) -> Result<(), String> {
         let (_, key) = pointer.rsplit_once('/').unwrap_or_default();
-        let mode = text(&self.old["HostConfig"]["NetworkMode"]);
+        let mode = str_or_empty(&self.old["HostConfig"]["NetworkMode"]);
         let has_foreign_name = mode == "host" || mode.starts_with("container:");
         let is_implied = match pointer {
             "/Config/Hostname" => has_foreign_name || value == self.id,
             "/Config/StopTimeout" => value.is_null(),
             _ => is_unset(value) || self.image.pointer(pointer) == Some(value),
         };
-        let setting = format!("{key}={}", unquoted(value));
-        let mut ignored = DERIVED.split(' ').chain(DEFAULTS.split(' '));
+        let setting = format!("{key}={}", json_to_plain_text(value));
+        let mut ignored = DERIVED_SETTINGS
+            .split(' ')
+            .chain(DOCKER_DEFAULT_SETTINGS.split(' '));
         if is_implied || ignored.any(|name| name == key || name == setting) {
             return Ok(());
         }
-        if let Some((_, option)) = OPTIONS.iter().find(|(path, _)| *path == pointer) {
+        if let Some((_, option)) = RUN_OPTIONS_BY_SETTING
+            .iter()
+            .find(|(path, _)| *path == pointer)
+        {
             let values = value
                 .as_array()
                 .map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
-            let word = |value| option.replace("{}", &shell_quote(&unquoted(value)));
+            let word = |value| option.replace("{}", &shell_quote(&json_to_plain_text(value)));
             self.words.extend(values.iter().map(word));
         } else if key == "Test" && value[0] == "CMD-SHELL" {
-            let check = self.argument(".Config.Healthcheck.Test 1", "", text(&value[1]));
+            let check =
+                self.shell_argument(".Config.Healthcheck.Test 1", "", str_or_empty(&value[1]));
             self.words.push(format!("--health-cmd {check}"));
         } else {
             // The keys of other maps are data, such as the paths of `--tmpfs`.
             let is_group = |(path, _): &(&str, _)| path.starts_with(&format!("{pointer}/"));
-            let settings = value.as_object().filter(|_| OPTIONS.iter().any(is_group));
+            let settings = value
+                .as_object()
+                .filter(|_| RUN_OPTIONS_BY_SETTING.iter().any(is_group));
             for (key, value) in settings.ok_or(key)? {
                 self.add_setting(&format!("{pointer}/{key}"), value)?;
             }
@@ -171,9 +180,12 @@ impl<'a> RunCommand<'a> {
                 self.words.push(format!("--expose {}", shell_quote(port)));
             }
         }
-        for (port, bindings) in entries(bindings) {
-            for binding in elements(bindings) {
-                let (ip, number) = (text(&binding["HostIp"]), text(&binding["HostPort"]));
+        for (port, bindings) in object_entries(bindings) {
+            for binding in array_elements(bindings) {
+                let (ip, number) = (
+                    str_or_empty(&binding["HostIp"]),
+                    str_or_empty(&binding["HostPort"]),
+                );
                 let ip = if ip.contains(':') {
                     format!("[{ip}]")
                 } else {
@@ -196,24 +208,24 @@ impl<'a> RunCommand<'a> {
         let kept = self
             .non_image_entries("Labels")
             .filter(|(label, _)| is_kept(label));
-        let kept = kept.map(|(label, value)| (label, Some(text(value))));
+        let kept = kept.map(|(label, value)| (label, Some(str_or_empty(value))));
         let changed = correction
             .labels
             .iter()
             .map(|(label, value)| (label, value.as_deref()));
         for (label, value) in kept.chain(changed) {
-            let is_public = labels::is_public(label) || name_label == Some(label);
+            let is_public = labels::is_label_exposed_by_api(label) || name_label == Some(label);
             let word = match value {
                 None if self.image["Config"]["Labels"][label].is_null() => continue,
                 None => return Err(format!("the label {label} of its image")),
                 Some(value)
-                    if labels::excerpt(value) == value
-                        && (is_public || is_harmless(label, value)) =>
+                    if labels::redacted_excerpt(value) == value
+                        && (is_public || is_certainly_not_secret(label, value)) =>
                 {
                     shell_quote(&format!("{label}={value}"))
                 }
                 Some(value) => {
-                    let mut labels = entries(&self.old["Config"]["Labels"]);
+                    let mut labels = object_entries(&self.old["Config"]["Labels"]);
                     let (from, _) = labels.find(|(_, old)| *old == value).ok_or(label)?;
                     let from = format!(".Config.Labels {}", Value::from(from.as_str()));
                     shell_quote(&format!("{label}=")) + &self.inspect_substitution(&from)
@@ -230,7 +242,9 @@ impl<'a> RunCommand<'a> {
         let variables = &self.old["Config"]["Env"];
         if is_unset(variables) || *variables == self.image["Config"]["Env"] {
             return Ok(String::new());
-        } else if elements(variables).any(|variable| text(variable).contains(['\n', '\r'])) {
+        } else if array_elements(variables)
+            .any(|variable| str_or_empty(variable).contains(['\n', '\r']))
+        {
             return Err("Env".to_owned());
         }
         self.needs_old = true;
@@ -241,10 +255,10 @@ impl<'a> RunCommand<'a> {
 
     /// Adds the volumes that have no option `-v` with a source, such as the anonymous ones.
     fn add_volumes(&mut self) -> Result<(), String> {
-        let mounts = || elements(&self.old["Mounts"]);
+        let mounts = || array_elements(&self.old["Mounts"]);
         if mounts().any(|mount| mount["Type"] != "bind" && mount["Type"] != "volume") {
             return Err("Mounts".to_owned());
-        } else if mounts().count() > elements(&self.old["HostConfig"]["Binds"]).count() {
+        } else if mounts().count() > array_elements(&self.old["HostConfig"]["Binds"]).count() {
             self.words.push(format!("--volumes-from {}", self.id));
         }
         // Stop a container with volumes gracefully, so that it can flush its data.
@@ -258,13 +272,13 @@ impl<'a> RunCommand<'a> {
         let has_arguments = has_entrypoint || config["Cmd"] != defaults["Cmd"];
         let (mut arguments, mut before) = (Vec::new(), "");
         for (key, is_own) in [("Entrypoint", has_entrypoint), ("Cmd", has_arguments)] {
-            for (number, word) in elements(&config[key]).enumerate().filter(|_| is_own) {
-                arguments.push(self.argument(
+            for (number, word) in array_elements(&config[key]).enumerate().filter(|_| is_own) {
+                arguments.push(self.shell_argument(
                     &format!(".Config.{key} {number}"),
                     before,
-                    text(word),
+                    str_or_empty(word),
                 ));
-                before = text(word);
+                before = str_or_empty(word);
             }
         }
         if has_entrypoint {
@@ -276,15 +290,15 @@ impl<'a> RunCommand<'a> {
             self.words.push(format!("--entrypoint {program}"));
         }
         // The tag may belong to a newer image by now.
-        let reference = text(&config["Image"]);
-        let mut names =
-            elements(&self.image["RepoTags"]).chain(elements(&self.image["RepoDigests"]));
+        let reference = str_or_empty(&config["Image"]);
+        let mut names = array_elements(&self.image["RepoTags"])
+            .chain(array_elements(&self.image["RepoDigests"]));
         let is_current =
             names.any(|name| name == reference || *name == format!("{reference}:latest"));
         self.words.push(shell_quote(if is_current {
             reference
         } else {
-            text(&self.old["Image"])
+            str_or_empty(&self.old["Image"])
         }));
         self.words.extend(arguments);
     }
@@ -295,13 +309,14 @@ impl<'a> RunCommand<'a> {
         key: &str,
     ) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
         let defaults = &self.image["Config"][key];
-        entries(&self.old["Config"][key]).filter(move |(name, value)| defaults[name] != **value)
+        object_entries(&self.old["Config"][key])
+            .filter(move |(name, value)| defaults[name] != **value)
     }
 
     /// Returns the shell word for a command argument. `before` is the preceding argument. A
     /// possible secret is read from `place` in the old container instead.
-    fn argument(&mut self, place: &str, before: &str, value: &str) -> String {
-        if is_harmless(before, value) {
+    fn shell_argument(&mut self, place: &str, before: &str, value: &str) -> String {
+        if is_certainly_not_secret(before, value) {
             shell_quote(value)
         } else {
             self.inspect_substitution(place)
@@ -319,7 +334,7 @@ impl<'a> RunCommand<'a> {
 
 /// Whether a value is certainly not a secret: a lower-case word, option or path, or a port or
 /// address.
-fn is_harmless(name: &str, value: &str) -> bool {
+fn is_certainly_not_secret(name: &str, value: &str) -> bool {
     let context = format!("{name} {value}").to_ascii_lowercase();
     let is_word = value
         .chars()
@@ -328,7 +343,7 @@ fn is_harmless(name: &str, value: &str) -> bool {
         .split(['.', ':'])
         .all(|part| part.parse::<u16>().is_ok());
     let is_secret = SECRET_MARKERS.iter().any(|word| context.contains(word));
-    (is_word || is_number) && !is_secret && !name.starts_with(labels::CHECK_HEADER)
+    (is_word || is_number) && !is_secret && !name.starts_with(labels::CHECK_HEADER_LABEL_PREFIX)
 }
 
 fn is_unset(value: &Value) -> bool {
@@ -339,21 +354,21 @@ fn is_unset(value: &Value) -> bool {
     }
 }
 
-fn unquoted(value: &Value) -> String {
+fn json_to_plain_text(value: &Value) -> String {
     value
         .as_str()
         .map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn text(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn elements(value: &Value) -> impl Iterator<Item = &Value> {
+fn array_elements(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+fn object_entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 

@@ -8,7 +8,7 @@
 use docker::Container;
 
 /// Maximum length of a chain of containers that use each other's networks.
-const CHAIN_MAX: usize = 8;
+const OWNER_CHAIN_LENGTH_MAX: usize = 8;
 
 /// The network that a container uses.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(super) fn resolve_network<'a>(
         let Some(owner) = owner.filter(|owner| !owner.is_restarting()) else {
             return ContainerNetwork::Absent(id);
         };
-        if owners.len() == CHAIN_MAX {
+        if owners.len() == OWNER_CHAIN_LENGTH_MAX {
             return ContainerNetwork::Own;
         }
         owners.push(owner);

@@ -18,7 +18,7 @@ use docker::{Container, DockerClient, EngineEndpoint, EngineError, EventAction, 
 use net::{container_sockets::command_lines, resolver::Resolver};
 use tokio::{sync::watch, time::sleep};
 
-use super::project::STAND_IN;
+use super::project::STAND_IN_LABEL;
 
 /// Delay before retrying after a Docker API error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ impl StandInCallers {
         if !has_callers(&running, service) {
             return false;
         }
-        let commands = sys::task::blocking(|| command_lines("docker")).await;
+        let commands = sys::task::run_blocking_work(|| command_lines("docker")).await;
         has_callers(&stopped_by(&commands, &running), service)
             || self.client().ping(PING_TIMEOUT).await.is_err()
     }
@@ -78,18 +78,18 @@ impl StandInCallers {
 
     async fn follow_events(&self) -> Result<Infallible, EngineError> {
         let mut client = self.client();
-        client.negotiate().await?;
+        client.negotiate_api_version().await?;
         let mut events = client.events(None).await?;
-        self.add(&client.list().await?.containers);
+        self.add_containers(&client.list_containers().await?.containers);
         loop {
             match events.next().await?.action {
                 // Keep the stream open on errors: the daemon may have begun to shut down.
                 EventAction::Started(id) => {
                     if let Ok(listing) = client.list_one(&id).await {
-                        self.add(&listing.containers);
+                        self.add_containers(&listing.containers);
                     }
                 }
-                EventAction::Ended(id)
+                EventAction::Exited(id)
                 | EventAction::Removed(id)
                 | EventAction::Failed { id, .. } => {
                     self.running_tx
@@ -100,7 +100,7 @@ impl StandInCallers {
         }
     }
 
-    fn add(&self, containers: &[Container]) {
+    fn add_containers(&self, containers: &[Container]) {
         self.running_tx.send_modify(|all| {
             for container in containers
                 .iter()
@@ -112,7 +112,7 @@ impl StandInCallers {
                     id: container.id.clone(),
                     name: container.display_name().to_owned(),
                     networks: networks.collect(),
-                    stands_in_for: container.label(STAND_IN).map(str::to_owned),
+                    stands_in_for: container.label(STAND_IN_LABEL).map(str::to_owned),
                 });
             }
         });

@@ -9,11 +9,11 @@ use std::time::Duration;
 use docker::ContainerDetails;
 
 /// Exit code of a process killed by SIGKILL, e.g. by the OOM killer.
-pub const KILLED: i64 = 137;
+pub const SIGKILL_EXIT_CODE: i64 = 137;
 /// Exit codes of processes that were killed by SIGINT, SIGKILL or SIGTERM.
-pub const SIGNAL_CODES: [i64; 3] = [130, KILLED, 143];
+pub const SIGNAL_EXIT_CODES: [i64; 3] = [130, SIGKILL_EXIT_CODE, 143];
 /// Docker's default grace period, for a container without one of its own.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest grace period to wait for. `docker stop -t` can override the container's own grace
 /// period, and no event reports that.
 const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
@@ -23,8 +23,10 @@ const GRACE_MARGIN: Duration = Duration::from_secs(5);
 /// Returns how long a container may keep running after its stop signal.
 pub(super) fn grace_period(container: &ContainerDetails) -> Duration {
     let grace = match container.stop_timeout.map(u64::try_from) {
-        None => STOP_TIMEOUT,
-        Some(Ok(seconds)) => Duration::from_secs(seconds).clamp(STOP_TIMEOUT, STOP_TIMEOUT_MAX),
+        None => DEFAULT_STOP_TIMEOUT,
+        Some(Ok(seconds)) => {
+            Duration::from_secs(seconds).clamp(DEFAULT_STOP_TIMEOUT, STOP_TIMEOUT_MAX)
+        }
         // A negative timeout is unlimited.
         Some(Err(_)) => STOP_TIMEOUT_MAX,
     };
@@ -33,7 +35,7 @@ pub(super) fn grace_period(container: &ContainerDetails) -> Duration {
 
 /// Like [`grace_period`], for a container whose stop timeout is unknown.
 pub(super) fn default_grace_period() -> Duration {
-    STOP_TIMEOUT + GRACE_MARGIN
+    DEFAULT_STOP_TIMEOUT + GRACE_MARGIN
 }
 
 #[cfg(test)]

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use docker::{Container, SERVICE_PORT, short_id};
+use docker::{Container, SERVICE_PORT_LABEL_PREFIX, short_id};
 use sys::text::{pluralize, truncate_list};
 
 use super::diagnose::why_not_announced;
 use crate::Instance;
 
 /// Maximum number of containers that are named with their reason; the others are counted.
-const NAMED_MAX: usize = 6;
+const NAMED_CONTAINERS_MAX: usize = 6;
 /// Maximum length of a container's name in the summary, in characters.
 const NAME_CHARS_MAX: usize = 40;
 
@@ -32,11 +32,11 @@ pub(super) fn describe_containers(
         "{}, {reached} with a reachable ServicePort",
         pluralize(containers.len(), "container")
     );
-    for reason in truncate_list(&unreached, NAMED_MAX) {
+    for reason in truncate_list(&unreached, NAMED_CONTAINERS_MAX) {
         summary.push_str("; ");
         summary.push_str(&reason);
     }
-    if unreached.len() > NAMED_MAX {
+    if unreached.len() > NAMED_CONTAINERS_MAX {
         summary.push_str(", see `sidecar explain NAME`");
     }
     summary
@@ -60,7 +60,7 @@ fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Opt
     let listed = container.ports().iter();
     let first = listed.min_by_key(|port| (port.public().is_none(), port.private()));
     let port = first.map_or_else(|| "PORT".to_owned(), |port| port.private().to_string());
-    Some(format!("it has no label {SERVICE_PORT}{port}"))
+    Some(format!("it has no label {SERVICE_PORT_LABEL_PREFIX}{port}"))
 }
 
 #[cfg(test)]

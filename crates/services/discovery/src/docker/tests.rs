@@ -114,13 +114,13 @@ async fn diagnosis_explains_unannounced_containers() {
         with("paused", "Up 3 minutes (Paused)"),
         with("restarting", "Restarting (1) 2 seconds ago"),
     ]);
-    let (naming, resolver) = (Naming::default(), Resolver::default());
+    let (naming, resolver) = (ServiceNaming::default(), Resolver::default());
     let diagnoses =
         diagnose_containers(&engine.endpoint(), &naming, &resolver, EVENT_TIMEOUT).await;
     let diagnoses = diagnoses.unwrap();
     let absence = |number: usize| {
         let problem = diagnoses[number].absence.as_ref().unwrap();
-        format!("{}: {}", problem.cause, problem.advice())
+        format!("{}: {}", problem.cause, problem.remedy_with_command())
     };
     assert_eq!(diagnoses[0].service, "web");
     assert!(absence(0).contains("SidecarDiscover=false"));

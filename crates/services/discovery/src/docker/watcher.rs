@@ -23,8 +23,8 @@ use std::{
 };
 
 use docker::{
-    Container, DockerClient, EngineError, EngineEvent, EventAction, KILL, Listing, Network,
-    UndecodableContainer, is_stop_signal, short_id,
+    Container, ContainerListing, DockerClient, EngineError, EngineEvent, EventAction, Network,
+    SIGKILL, UndecodableContainer, is_stop_signal, short_id,
 };
 use net::resolver::Resolver;
 use problem::Reporter;
@@ -41,10 +41,11 @@ use self::{
     isolation::ReachabilityTests,
     placements::PlacementsState,
     restart::DaemonRestart,
-    tracked::{Contradiction, KnownHealth, ListedState, TrackedContainers},
+    tracked::{KnownHealth, ListedState, ListingContradiction, TrackedContainers},
 };
 use super::{
-    DockerConfig, observation::ForcedReads, placement::Projects, rechecks::Rechecks, stop, summary,
+    DockerConfig, observation::ForcedReadSchedule, placement::ComposeProjects, rechecks::Rechecks,
+    stop, summary,
 };
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 
@@ -89,7 +90,7 @@ pub(super) struct DockerWatcher {
     /// Problems of services with containers of several projects.
     projects: Reporter,
     /// The Compose containers, and the placements that `sidecar compose` stored for their projects.
-    compose_projects: Projects,
+    compose_projects: ComposeProjects,
     placements_state: PlacementsState,
     /// Deadline for the inspections needed to suggest fixes.
     describe_until: Instant,
@@ -101,7 +102,7 @@ pub(super) struct DockerWatcher {
     reachability_tests: ReachabilityTests,
     /// Time of the next poll of sockets.
     poll_at: Option<Instant>,
-    forced_reads: ForcedReads,
+    forced_reads: ForcedReadSchedule,
     /// Networks that were inspected since the latest listing, by name.
     networks: HashMap<String, Network>,
     /// Timestamp of the latest event in any session, in Unix nanoseconds by the daemon's clock.
@@ -130,7 +131,7 @@ impl DockerWatcher {
             report: StatusReporter::new(SourceName::Docker, config.sources_tx.clone()),
             exits: Reporter::default(),
             projects: Reporter::default(),
-            compose_projects: Projects::default(),
+            compose_projects: ComposeProjects::default(),
             placements_state: PlacementsState::Due,
             describe_until: now,
             config,
@@ -140,7 +141,7 @@ impl DockerWatcher {
             rechecks: Rechecks::default(),
             reachability_tests: ReachabilityTests::default(),
             poll_at: None,
-            forced_reads: ForcedReads::default(),
+            forced_reads: ForcedReadSchedule::default(),
             networks: HashMap::new(),
             latest_event: None,
             replay_until: None,
@@ -186,7 +187,7 @@ impl DockerWatcher {
         let lost_at = *self.lost_at.get_or_insert(now);
         // If only our bind mount of the socket is stale, the daemon and its containers are still
         // running, so hold them indefinitely.
-        let is_old_mount = matches!(error, EngineError::OldMount);
+        let is_old_mount = matches!(error, EngineError::StaleMount);
         let hold = self.config.hold.filter(|_| !is_old_mount);
         let is_hanging = matches!(error, EngineError::Timeout(_));
         // When an established stream closes, try to reconnect before warning: daemons restart, and
@@ -195,7 +196,7 @@ impl DockerWatcher {
             tracing::debug!(endpoint = %self.config.endpoint, %error, "docker session ended");
         } else {
             let left = hold.map(|hold| hold.saturating_sub(now - lost_at));
-            let problem = error.problem(&self.config.endpoint);
+            let problem = error.to_problem(&self.config.endpoint);
             self.report
                 .mark_lost("unreachable", problem, self.announced.len(), left);
         }
@@ -219,9 +220,9 @@ impl DockerWatcher {
         }
         self.is_expired = true;
         let instances = std::mem::take(&mut self.announced).len();
-        self.compose_projects = Projects::default();
+        self.compose_projects = ComposeProjects::default();
         self.report.mark_expired(instances, "SIDECAR_DOCKER_HOLD");
-        self.publish();
+        self.publish_derived_state();
         // Sending an empty listing also withdraws the previous agent's instances, which the cluster
         // still holds.
         self.send(SourceEvent::Init).await?;
@@ -230,8 +231,8 @@ impl DockerWatcher {
 
     /// Runs a session, from the subscription to the failure that ends it.
     async fn run_session(&mut self) -> Result<Infallible, SessionEnd> {
-        self.await_restart().await?;
-        self.client.negotiate().await?;
+        self.withdraw_if_daemon_starting().await?;
+        self.client.negotiate_api_version().await?;
 
         // Subscribe before the listing, so that no change falls between the two. Docker replays the
         // events since the previous session.
@@ -288,12 +289,12 @@ impl DockerWatcher {
             EventAction::Started(id) => {
                 self.note_start(&id).await;
                 self.tracked.entry(&id).on_start();
-                self.refresh(&id).await?;
+                self.refresh_container(&id).await?;
                 self.refresh_network_users(&id).await?;
                 self.withdraw_outdated_crashes().await?;
             }
             EventAction::Removed(id) if self.outlasts_removal(short_id(&id)) => {}
-            EventAction::Ended(id) | EventAction::Removed(id) => {
+            EventAction::Exited(id) | EventAction::Removed(id) => {
                 self.tracked.entry(&id).is_stopped = true;
                 self.handle_exit(&id, None, event.at).await?;
             }
@@ -323,10 +324,10 @@ impl DockerWatcher {
             }
             EventAction::Resumed(id) => {
                 self.tracked.entry(&id).set_paused(false, now);
-                self.refresh(&id).await?;
+                self.refresh_container(&id).await?;
             }
             EventAction::Renamed(id) => {
-                self.refresh(&id).await?;
+                self.refresh_container(&id).await?;
                 self.schedule_resync();
             }
             EventAction::Health(id) => {
@@ -334,7 +335,7 @@ impl DockerWatcher {
                 // away.
                 self.reread_sockets(&id).await;
                 self.tracked.entry(&id).health = KnownHealth::Unknown;
-                self.refresh(&id).await?;
+                self.refresh_container(&id).await?;
                 let announced = self.announced.get(short_id(&id));
                 if announced.is_some_and(has_docker_check) {
                     self.rechecks.schedule(&id, now);
@@ -342,14 +343,16 @@ impl DockerWatcher {
             }
             // Skip unknown containers: Docker connects a container to its networks before starting
             // it.
-            EventAction::Network(id) if self.is_relevant(&id) || self.is_caller(&id) => {
-                self.refresh(&id).await?;
+            EventAction::Network(id)
+                if self.is_announced_or_network_owner(&id) || self.is_caller(&id) =>
+            {
+                self.refresh_container(&id).await?;
                 self.refresh_network_users(&id).await?;
                 self.rechecks.schedule(&id, now);
             }
             EventAction::OutOfMemory(id) => self.note_out_of_memory(&id).await?,
             // Resync immediately: a deploy is waiting for its new placement to take effect.
-            EventAction::Choice => self.resync_at = now,
+            EventAction::PlacementChanged => self.resync_at = now,
             EventAction::Reloaded => self.client.read_settings().await?,
             EventAction::Network(_) | EventAction::Created { .. } | EventAction::Other => {}
             EventAction::Unreadable(reason) => {
@@ -380,7 +383,7 @@ impl DockerWatcher {
             let instance = instance.clone();
             self.send(SourceEvent::Apply(instance)).await?;
         } else {
-            self.delete(short).await?;
+            self.delete_instance(short).await?;
         }
         // Keep the diagnostics of a container that may come back, so that they are logged only
         // once.
@@ -390,7 +393,7 @@ impl DockerWatcher {
                 self.report.retain_diagnostics(|other| other != short);
             }
         }
-        self.publish();
+        self.publish_derived_state();
         self.refresh_network_users(id).await
     }
 
@@ -416,7 +419,7 @@ impl DockerWatcher {
         at: Option<i64>,
     ) -> Result<(), SessionEnd> {
         let short = short_id(id);
-        let Some(signal) = signal.filter(|_| self.is_relevant(id)) else {
+        let Some(signal) = signal.filter(|_| self.is_announced_or_network_owner(id)) else {
             return Ok(());
         };
         if self.has_restarted_since(id, at).await {
@@ -431,11 +434,11 @@ impl DockerWatcher {
         }
         // A killed container cannot serve even as the last instance, and Docker takes tens of
         // milliseconds to report its exit.
-        if signal == KILL {
+        if signal == SIGKILL {
             self.tracked
                 .entry(id)
                 .set_killed(now + stop::default_grace_period());
-            self.delete(short).await?;
+            self.delete_instance(short).await?;
             return self.refresh_network_users(id).await;
         }
         // Only an inspection shows the container's own stop signal and grace period. That is slow,
@@ -451,19 +454,19 @@ impl DockerWatcher {
             .set_stopping(now + stop::grace_period(&container));
         self.mark_leaving(short).await?;
         // Updates the displayed state.
-        self.refresh(id).await?;
+        self.refresh_container(id).await?;
         self.refresh_network_users(id).await
     }
 
     /// Whether a container is announced, or its network is used by others.
-    fn is_relevant(&self, id: &str) -> bool {
+    fn is_announced_or_network_owner(&self, id: &str) -> bool {
         self.announced.contains_key(short_id(id)) || self.has_network_users(id)
     }
 
     async fn run_rechecks(&mut self) -> Result<(), SessionEnd> {
         for id in self.rechecks.take_due(Instant::now()) {
             self.tracked.entry(&id).health = KnownHealth::Unknown;
-            self.refresh(&id).await?;
+            self.refresh_container(&id).await?;
             self.refresh_network_users(&id).await?;
         }
         Ok(())
@@ -473,10 +476,10 @@ impl DockerWatcher {
     async fn resync(&mut self) -> Result<(), SessionEnd> {
         // Requests made during this listing apply to the next one.
         self.resync_at = Instant::now() + RESYNC_INTERVAL;
-        let Listing {
+        let ContainerListing {
             containers,
             unreadable,
-        } = self.client.list().await?;
+        } = self.client.list_containers().await?;
         self.latest_listing = Instant::now();
         let (stopped, containers): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(Container::is_stopped);
@@ -507,12 +510,12 @@ impl DockerWatcher {
             .collect();
         if !self.is_summary_logged {
             self.is_summary_logged = true;
-            let software = self.client.software();
+            let software = self.client.daemon_name_and_version();
             let summary = summary::describe_containers(&containers, &instances);
             tracing::info!(endpoint = %self.config.endpoint, "{software} runs {summary}");
         }
         self.announced = instances;
-        self.publish();
+        self.publish_derived_state();
         self.send(SourceEvent::Init).await?;
         for instance in self.announced.values() {
             self.send(SourceEvent::InitApply(instance.clone())).await?;
@@ -548,10 +551,10 @@ impl DockerWatcher {
         for (id, contradiction) in self.tracked.apply_listing(&listing, self.latest_listing) {
             match contradiction {
                 // On a busy host, Docker still lists a container for seconds after it exited.
-                Contradiction::StillListed => {
+                ListingContradiction::StillListed => {
                     self.resync_at = self.latest_listing + CONFLICT_RESYNC_DELAY;
                 }
-                Contradiction::Survived => tracing::warn!(
+                ListingContradiction::Survived => tracing::warn!(
                     instance = %id.as_str(),
                     "the container received a stop signal but is still running; announcing it again"
                 ),
@@ -559,15 +562,15 @@ impl DockerWatcher {
         }
     }
 
-    /// Boxes [`Self::announce_one`]. In unoptimised builds, each call site reserves the future's
-    /// full size on the caller's stack, and many event handlers call this.
-    fn refresh(&mut self, id: &str) -> impl Future<Output = Result<(), SessionEnd>> {
-        Box::pin(self.announce_one(id))
+    /// Boxes [`Self::announce_container`]. In unoptimised builds, each call site reserves the
+    /// future's full size on the caller's stack, and many event handlers call this.
+    fn refresh_container(&mut self, id: &str) -> impl Future<Output = Result<(), SessionEnd>> {
+        Box::pin(self.announce_container(id))
     }
 
     /// Fetches one container and announces its current state, or schedules a full listing if that
     /// fails.
-    async fn announce_one(&mut self, id: &str) -> Result<(), SessionEnd> {
+    async fn announce_container(&mut self, id: &str) -> Result<(), SessionEnd> {
         let listing = match self.client.list_one(id).await {
             Ok(listing) => listing,
             Err(error) => {
@@ -607,14 +610,14 @@ impl DockerWatcher {
                 self.schedule_resync();
                 return self.mark_leaving(short).await;
             }
-            return self.delete(short).await;
+            return self.delete_instance(short).await;
         };
         let before = self
             .announced
             .insert(instance.service.id.clone(), instance.clone());
         // Publish before comparing: the address ownership may have changed even if the instance has
         // not.
-        self.publish();
+        self.publish_derived_state();
         if before.as_ref() == Some(&instance) {
             return Ok(());
         }
@@ -634,20 +637,20 @@ impl DockerWatcher {
         self.send(SourceEvent::Apply(instance)).await
     }
 
-    async fn delete(&mut self, id: &str) -> Result<(), SessionEnd> {
+    async fn delete_instance(&mut self, id: &str) -> Result<(), SessionEnd> {
         if self.announced.remove(id).is_none() {
             return Ok(());
         }
-        self.publish();
+        self.publish_derived_state();
         self.send(SourceEvent::Delete { id: id.to_owned() }).await
     }
 
     /// Publishes all state derived from the announced instances. Call this before sending their
     /// events, so that a route never exists without its container's address ownership.
-    fn publish(&mut self) {
+    fn publish_derived_state(&mut self) {
         self.report.set_instance_count(self.announced.len());
         self.report.record_container_names(self.announced.values());
-        self.publish_exits();
+        self.publish_exit_problems();
         self.publish_projects();
         self.publish_address_ownership();
     }

@@ -19,7 +19,7 @@ use tokio::{sync::Mutex, time::Instant};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    credentials::{ClusterCredentials, FILE_BYTES_MAX, bearer, tls},
+    credentials::{ClusterCredentials, FILE_BYTES_MAX, bearer_header, build_tls_settings},
     exec_auth::PluginRunner,
     kubeconfig,
 };
@@ -101,7 +101,9 @@ impl CredentialCache {
                 has_tls,
                 directory,
             } => service_account_credentials(server, *has_tls, directory).await?,
-            ApiAccess::Kubeconfig(path) => kubeconfig::read(path, &mut cached.plugins).await?,
+            ApiAccess::Kubeconfig(path) => {
+                kubeconfig::read_credentials(path, &mut cached.plugins).await?
+            }
         };
         // Like kubectl, send no credentials without TLS, except to localhost for `kubectl proxy`.
         if credentials.tls.is_none() && !is_localhost(&credentials.server.host) {
@@ -119,7 +121,7 @@ impl CredentialCache {
         // Another client may already have replaced the credentials.
         let is_current = |entry: &mut (_, Arc<_>)| Arc::ptr_eq(&entry.1, credentials);
         if cached.current.take_if(is_current).is_some() && is_rejected {
-            cached.plugins.forget();
+            cached.plugins.discard_credential();
         }
     }
 }
@@ -138,7 +140,7 @@ async fn service_account_credentials(
     let path = directory.join("token");
     let token = match secret_file::read(&path).await {
         Ok(text) if text.trim().is_empty() && !has_tls => None,
-        Ok(text) => Some(bearer(&path.display(), &text)?),
+        Ok(text) => Some(bearer_header(&path.display(), &text)?),
         Err(error) if error.kind() == io::ErrorKind::NotFound && !has_tls => None,
         Err(error) => {
             return Err(format!(
@@ -153,7 +155,7 @@ async fn service_account_credentials(
         let authority = directory.join("ca.crt");
         let trusted = sys::task::spawn_blocking(move || account_certificates(&authority));
         let trusted = trusted.await.map_err(|error| error.to_string())??;
-        Some(tls(trusted, None, &server.host)?)
+        Some(build_tls_settings(trusted, None, &server.host)?)
     } else {
         None
     };
@@ -174,7 +176,7 @@ fn account_certificates(authority: &Path) -> Result<Vec<CertificateDer<'static>>
     let fail = |error: &dyn fmt::Display| format!("{}: {error}", authority.display());
     match user_file::read_pem(authority, FILE_BYTES_MAX) {
         Ok(text) => {
-            let parsed = pem::ca_bundle(text.as_bytes());
+            let parsed = pem::parse_ca_bundle(text.as_bytes());
             certificates.extend(parsed.map_err(|error| fail(&error))?);
         }
         Err(error) if certificates.is_empty() || error.kind() == io::ErrorKind::InvalidData => {

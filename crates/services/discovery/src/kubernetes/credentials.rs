@@ -36,7 +36,7 @@ pub(super) struct Tls {
 }
 
 /// Builds the `Authorization` header value for a token. `source` names its origin in errors.
-pub(super) fn bearer(source: &dyn fmt::Display, token: &str) -> Result<HeaderValue, String> {
+pub(super) fn bearer_header(source: &dyn fmt::Display, token: &str) -> Result<HeaderValue, String> {
     if token.trim().is_empty() {
         return Err(format!("{source}: the token is empty"));
     }
@@ -52,7 +52,7 @@ pub(super) fn bearer(source: &dyn fmt::Display, token: &str) -> Result<HeaderVal
 pub(super) type ClientCertificate = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// TLS settings for a server with this name.
-pub(super) fn tls(
+pub(super) fn build_tls_settings(
     trusted: Vec<CertificateDer<'static>>,
     identity: Option<ClientCertificate>,
     name: &str,
@@ -61,7 +61,7 @@ pub(super) fn tls(
     let config = config.map_err(|error| format!("certificate authority: {error}"))?;
     let config = match identity {
         None => config.with_no_client_auth(),
-        Some((chain, key)) => client_cert::authenticate(config, chain, key)
+        Some((chain, key)) => client_cert::with_client_cert(config, chain, key)
             .map_err(|error| format!("client-certificate with client-key: {error}"))?,
     };
     Ok(Tls {

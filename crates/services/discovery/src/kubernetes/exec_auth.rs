@@ -78,7 +78,7 @@ pub(super) struct PluginRunner {
 
 impl PluginRunner {
     /// Discards the credential.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn discard_credential(&mut self) {
         self.cached = None;
     }
 

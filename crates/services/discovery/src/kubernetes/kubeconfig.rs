@@ -14,7 +14,9 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::{
-    credentials::{ClientCertificate, ClusterCredentials, FILE_BYTES_MAX, bearer, tls},
+    credentials::{
+        ClientCertificate, ClusterCredentials, FILE_BYTES_MAX, bearer_header, build_tls_settings,
+    },
     exec_auth::{Plugin, PluginRunner},
     yaml::parse,
 };
@@ -87,15 +89,18 @@ struct User {
 ///
 /// # Errors
 /// Returns the name of the file, and the problem in it.
-pub(super) async fn read(
+pub(super) async fn read_credentials(
     path: &Path,
     plugins: &mut PluginRunner,
 ) -> Result<ClusterCredentials, String> {
-    let credentials = load(path, plugins).await;
+    let credentials = load_credentials(path, plugins).await;
     credentials.map_err(|error| format!("{}: {error}", path.display()))
 }
 
-async fn load(path: &Path, plugins: &mut PluginRunner) -> Result<ClusterCredentials, String> {
+async fn load_credentials(
+    path: &Path,
+    plugins: &mut PluginRunner,
+) -> Result<ClusterCredentials, String> {
     let text = user_file::read_async(path, FILE_BYTES_MAX).await;
     let text = text.map_err(|error| error.to_string())?;
     // Reject invisible characters: YAML would treat them as part of a key, which would then be
@@ -136,16 +141,15 @@ async fn load(path: &Path, plugins: &mut PluginRunner) -> Result<ClusterCredenti
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let tls = if is_encrypted {
         let trusted = match authority {
-            Some(text) => {
-                pem::ca_bundle(&text).map_err(|error| format!("certificate-authority: {error}"))?
-            }
+            Some(text) => pem::parse_ca_bundle(&text)
+                .map_err(|error| format!("certificate-authority: {error}"))?,
             None => sys::task::spawn_blocking(trusted_certs::load_system_roots)
                 .await
                 .map_err(|error| error.to_string())?
                 .map_err(|error| error.to_string())?,
         };
         let name = non_empty(&cluster.tls_server_name).unwrap_or(host);
-        Some(tls(trusted, certified, name)?)
+        Some(build_tls_settings(trusted, certified, name)?)
     } else {
         None
     };
@@ -207,7 +211,7 @@ async fn client_credentials(
     let mut key = read_data_or_file(directory, "client-key", data, file).await?;
     let token_file = read_data_or_file(directory, "tokenFile", &None, &user.token_file).await;
     let token_file = token_file.and_then(|token| {
-        let token = token.map(|file| bearer(&"tokenFile", &String::from_utf8_lossy(&file)));
+        let token = token.map(|file| bearer_header(&"tokenFile", &String::from_utf8_lossy(&file)));
         token.transpose()
     });
     // Like kubectl, prefers the file, which may be newer, and uses `token` if the file has none.
@@ -218,17 +222,19 @@ async fn client_credentials(
     let authorization = if let Some(token) = token_file {
         Some(token)
     } else if let Some(token) = non_empty(&user.token) {
-        Some(bearer(&"token", token)?)
+        Some(bearer_header(&"token", token)?)
     } else if let (Some(name), Some(password)) = (&user.username, &user.password) {
         let both = BASE64.encode(format!("{name}:{password}").as_bytes());
-        Some(header("username", &format!("Basic {both}"))?)
+        Some(parse_header_value("username", &format!("Basic {both}"))?)
     } else if let Some(plugin) = &user.exec {
         let credential = plugins.credential(plugin, directory, cluster).await?;
         let pem = |text: Option<String>| text.map(|key| Zeroizing::new(key.into_bytes()));
         certificate = pem(credential.client_certificate_data).or(certificate);
         key = pem(credential.client_key_data).or(key);
         let token = non_empty(&credential.token);
-        token.map(|token| bearer(&"exec", token)).transpose()?
+        token
+            .map(|token| bearer_header(&"exec", token))
+            .transpose()?
     } else {
         None
     };
@@ -239,7 +245,10 @@ async fn client_credentials(
     let acts_as = user.as_user.iter().map(|user| ("impersonate-user", user));
     let uid = user.as_uid.iter().map(|uid| ("impersonate-uid", uid));
     for (name, value) in acts_as.chain(uid).chain(groups) {
-        headers.append(HeaderName::from_static(name), header("as", value)?);
+        headers.append(
+            HeaderName::from_static(name),
+            parse_header_value("as", value)?,
+        );
     }
     let certified = match (certificate, key) {
         (Some(certificate), Some(key)) => Some(parse_client_certificate(&certificate, &key)?),
@@ -264,13 +273,13 @@ impl Cluster {
 }
 
 fn parse_client_certificate(certificate: &[u8], key: &[u8]) -> Result<ClientCertificate, String> {
-    let chain = pem::certificates(certificate);
+    let chain = pem::parse_certificates(certificate);
     let chain = chain.map_err(|error| format!("client-certificate: {error}"))?;
-    let key = pem::private_key(key).map_err(|error| format!("client-key: {error}"))?;
+    let key = pem::parse_private_key(key).map_err(|error| format!("client-key: {error}"))?;
     Ok((chain, key))
 }
 
-fn header(key: &str, text: &str) -> Result<HeaderValue, String> {
+fn parse_header_value(key: &str, text: &str) -> Result<HeaderValue, String> {
     let mut value = HeaderValue::from_str(text)
         .map_err(|_| format!("{key}: it is not valid in an HTTP header"))?;
     value.set_sensitive(true);

@@ -48,9 +48,9 @@ use self::{
     access::CredentialCache,
     objects::{DISCOVER_LABEL, KubeService, KubernetesObject, NAME_LABEL, Node, Pod},
     reflector::{Reflector, ReflectorEvent},
-    store::{KubernetesStore, StoreUpdate, TERMINATING},
+    store::{KubernetesStore, StoreUpdate, TERMINATING_NOTICE},
     transport::Connector,
-    watch::{Event, Selection},
+    watch::{Event, ObjectSelection},
 };
 use super::{SourceEvent, SourceName, SourceSender, Sources, status::StatusReporter};
 use net::{connector::Dialer, resolver::Resolver};
@@ -117,13 +117,15 @@ pub async fn preview(
         };
     }
     let remarks = latest.remarks.iter();
-    let problems = remarks.flat_map(|(subject, remarks)| problems(subject, remarks));
+    let problems = remarks.flat_map(|(subject, remarks)| diagnostics_to_problems(subject, remarks));
     Ok((store.instance_count(), problems.collect()))
 }
 
-/// Converts the diagnostics of a pod or node to problems, skipping [`TERMINATING`].
-fn problems(subject: &str, remarks: &[String]) -> Vec<Problem> {
-    let faults = remarks.iter().filter(|remark| *remark != TERMINATING);
+/// Converts the diagnostics of a pod or node to problems, skipping [`TERMINATING_NOTICE`].
+fn diagnostics_to_problems(subject: &str, remarks: &[String]) -> Vec<Problem> {
+    let faults = remarks
+        .iter()
+        .filter(|remark| *remark != TERMINATING_NOTICE);
     let problem = |fault| Problem::warning("pods", format!("{subject}: {fault}")).about(subject);
     faults.map(problem).collect()
 }
@@ -145,19 +147,19 @@ impl Reflectors {
         // Each agent of a large cluster receives only the objects that it announces.
         let from_cache = !config.all_nodes;
         let this_node = |field: &str| from_cache.then(|| format!("{field}={node}"));
-        let pods = Selection {
+        let pods = ObjectSelection {
             namespace: config.namespace.clone(),
             labels: Some(format!("{NAME_LABEL},{DISCOVER_LABEL}!=false")),
             fields: this_node("spec.nodeName"),
             from_cache,
         };
-        let services = Selection {
+        let services = ObjectSelection {
             namespace: config.namespace.clone(),
             labels: Some(NAME_LABEL.to_owned()),
             fields: None,
             from_cache,
         };
-        let nodes = Selection {
+        let nodes = ObjectSelection {
             namespace: None,
             labels: None,
             fields: this_node("metadata.name"),
@@ -192,13 +194,13 @@ impl KubernetesSource {
         loop {
             let taken = tokio::select! {
                 event = reflectors.pods.next() => {
-                    self.handle(event, KubernetesStore::apply_pod).await
+                    self.handle_reflector_event(event, KubernetesStore::apply_pod).await
                 }
                 event = reflectors.services.next() => {
-                    self.handle(event, KubernetesStore::apply_service).await
+                    self.handle_reflector_event(event, KubernetesStore::apply_service).await
                 }
                 event = reflectors.nodes.next() => {
-                    self.handle(event, KubernetesStore::apply_node).await
+                    self.handle_reflector_event(event, KubernetesStore::apply_node).await
                 }
                 () = sleep_until_some(self.hold_expires_at()) => self.expire_instances().await,
             };
@@ -208,7 +210,7 @@ impl KubernetesSource {
         }
     }
 
-    async fn handle<T: KubernetesObject>(
+    async fn handle_reflector_event<T: KubernetesObject>(
         &mut self,
         event: ReflectorEvent<T>,
         apply: impl FnOnce(&mut KubernetesStore, Event<T>) -> StoreUpdate,
@@ -265,12 +267,12 @@ impl KubernetesSource {
                 .retain_diagnostics(|subject| subjects.contains(subject));
         }
         for (subject, remarks) in &update.remarks {
-            let state = remarks.iter().find(|remark| *remark == TERMINATING);
+            let state = remarks.iter().find(|remark| *remark == TERMINATING_NOTICE);
             self.report.set_diagnostics(
                 subject,
                 subject,
                 state.cloned(),
-                problems(subject, remarks),
+                diagnostics_to_problems(subject, remarks),
             );
         }
         if update.events.is_empty() {

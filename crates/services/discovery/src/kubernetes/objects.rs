@@ -91,21 +91,21 @@ impl KubernetesObject for Pod {
         let main = &meta["annotations"][CONTAINER_ANNOTATION];
         let mut containers = spec["containers"].as_array().into_iter().flatten();
         let container = containers.find(|container| container["name"] == *main);
-        let mut settings = labels(&meta["annotations"]);
-        settings.retain(|name, _| crate::balancing::SETTINGS.contains(&name.as_str()));
+        let mut settings = read_labels(&meta["annotations"]);
+        settings.retain(|name, _| crate::balancing::BALANCING_LABELS.contains(&name.as_str()));
         let pod = Self {
             settings,
-            namespace: text(&meta["namespace"]),
-            name: text(&meta["name"]),
-            labels: labels(&meta["labels"]),
-            image: text(&container.unwrap_or_else(|| &spec["containers"][0])["image"]),
-            created: text(&meta["creationTimestamp"])
+            namespace: string_or_empty(&meta["namespace"]),
+            name: string_or_empty(&meta["name"]),
+            labels: read_labels(&meta["labels"]),
+            image: string_or_empty(&container.unwrap_or_else(|| &spec["containers"][0])["image"]),
+            created: string_or_empty(&meta["creationTimestamp"])
                 .parse()
                 .unwrap_or(Timestamp::EPOCH),
-            node: text(&spec["nodeName"]),
+            node: string_or_empty(&spec["nodeName"]),
             state: pod_state(object),
         };
-        (text(&meta["uid"]), pod)
+        (string_or_empty(&meta["uid"]), pod)
     }
 }
 
@@ -114,7 +114,7 @@ fn pod_state(pod: &Value) -> PodState {
         return PodState::Terminating;
     }
     let status = &pod["status"];
-    let phase = text(&status["phase"]);
+    let phase = string_or_empty(&status["phase"]);
     if ["Succeeded", "Failed"].contains(&phase.as_str()) {
         return PodState::Ended;
     }
@@ -172,21 +172,21 @@ impl KubernetesObject for KubeService {
         let (meta, spec) = (&object["metadata"], &object["spec"]);
         let families = spec["ipFamilies"].as_array().into_iter().flatten();
         let ports = spec["ports"].as_array().into_iter().flatten();
-        let namespace = text(&meta["namespace"]);
-        let subject = format!("{namespace}/{}", text(&meta["name"]));
+        let namespace = string_or_empty(&meta["namespace"]);
+        let subject = format!("{namespace}/{}", string_or_empty(&meta["name"]));
         let service = Self {
             namespace,
             subject: subject.clone(),
-            service: text(&meta["labels"][NAME_LABEL]),
-            selector: labels(&spec["selector"]),
-            families: families.map(text).collect(),
-            ports: ports.filter_map(node_port).collect(),
+            service: string_or_empty(&meta["labels"][NAME_LABEL]),
+            selector: read_labels(&spec["selector"]),
+            families: families.map(string_or_empty).collect(),
+            ports: ports.filter_map(read_node_port).collect(),
         };
         (subject, service)
     }
 }
 
-fn node_port(port: &Value) -> Option<NodePort> {
+fn read_node_port(port: &Value) -> Option<NodePort> {
     let number = |name| u16::try_from(port[name].as_u64()?).ok();
     Some(NodePort {
         protocol: match port["protocol"].as_str() {
@@ -218,7 +218,7 @@ impl KubernetesObject for Node {
         let node = Self {
             addresses: addresses.collect(),
         };
-        (text(&object["metadata"]["name"]), node)
+        (string_or_empty(&object["metadata"]["name"]), node)
     }
 }
 
@@ -234,14 +234,14 @@ impl Node {
     }
 }
 
-fn labels(object: &Value) -> Labels {
+fn read_labels(object: &Value) -> Labels {
     let labels = object.as_object().into_iter().flatten();
     labels
-        .map(|(name, value)| (name.clone(), text(value)))
+        .map(|(name, value)| (name.clone(), string_or_empty(value)))
         .collect()
 }
 
-fn text(value: &Value) -> String {
+fn string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 

@@ -13,16 +13,16 @@ use tokio::time::{Instant, sleep_until};
 use super::{
     objects::KubernetesObject,
     transport::{ApiError, ApiResponse, Connector, Transport},
-    watch::{Event, ListWatch, Selection, WATCH_SECONDS, WatchError},
+    watch::{Event, ListWatch, ObjectSelection, WATCH_TIMEOUT_SECONDS, WatchError},
 };
 use sys::backoff::{Backoff, jittered};
 
 /// Minimum and maximum delay before a retry, unless the server asks for more.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
 /// The backoff is reset if a watch lasted at least this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(1);
 /// Transient failures are only reported once they have lasted this long.
-const GRACE_PERIOD: Duration = Duration::from_secs(3);
+const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// When a watch ends, relist if the listing is older than this. A watch does not reveal that the
 /// cluster was restored from a backup: the server just waits until its resource version reaches the
 /// requested one.
@@ -41,16 +41,17 @@ pub(super) enum ReflectorEvent<T> {
 }
 
 /// A future for the next event, which also returns the task that produces the following ones.
-type Next<T> = Pin<Box<dyn Future<Output = (ReflectorEvent<T>, ReflectorTask<T>)> + Send>>;
+type NextEventFuture<T> =
+    Pin<Box<dyn Future<Output = (ReflectorEvent<T>, ReflectorTask<T>)> + Send>>;
 
 /// The watch loop for objects of one kind.
 pub(super) struct Reflector<T> {
     /// The pending future, stored so that it resumes if a caller drops [`Reflector::next`].
-    next: Next<T>,
+    next: NextEventFuture<T>,
 }
 
 impl<T: KubernetesObject> Reflector<T> {
-    pub(super) fn new(connector: &Connector, selection: Selection) -> Self {
+    pub(super) fn new(connector: &Connector, selection: ObjectSelection) -> Self {
         let task = ReflectorTask::new(connector.clone(), selection);
         Self {
             next: Box::pin(task.next()),
@@ -107,7 +108,7 @@ struct ReflectorTask<T> {
 }
 
 impl<T: KubernetesObject> ReflectorTask<T> {
-    fn new(connector: Connector, selection: Selection) -> Self {
+    fn new(connector: Connector, selection: ObjectSelection) -> Self {
         Self {
             outage: Problem::failed(
                 "pods",
@@ -122,7 +123,7 @@ impl<T: KubernetesObject> ReflectorTask<T> {
             opened_at: None,
             failing_since: None,
             retry_after: None,
-            backoff: BACKOFF,
+            backoff: RETRY_BACKOFF,
             next_at: Instant::now(),
             relist_at: Instant::now() + jittered(RELIST_INTERVAL),
         }
@@ -174,17 +175,17 @@ impl<T: KubernetesObject> ReflectorTask<T> {
                     ..
                 })
             );
-        if is_brief && now + pause < failing_since + GRACE_PERIOD {
+        if is_brief && now + pause < failing_since + FAILURE_GRACE_PERIOD {
             return None;
         }
         if matches!(error, ReflectorError::Api(_)) {
             // The cluster may come back in another state.
             self.list_watch.relist();
         }
-        Some(ReflectorEvent::Lost(self.problem(error)))
+        Some(ReflectorEvent::Lost(self.outage_problem(error)))
     }
 
-    fn problem(&self, error: &ReflectorError) -> Problem {
+    fn outage_problem(&self, error: &ReflectorError) -> Problem {
         let problem = self.outage.clone().because(describe_error(error));
         let ReflectorError::Watch(WatchError::Refused { code, .. }) = error else {
             return problem.fix("check K8S_KUBE_API_IP, K8S_CREDS_PATH and SIDECAR_KUBECONFIG");
@@ -211,12 +212,12 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         }
         if let Some(watch) = &mut self.watch {
             match watch.next_chunk().await? {
-                Some(bytes) => self.list_watch.receive(&bytes)?,
+                Some(bytes) => self.list_watch.receive_watch_bytes(&bytes)?,
                 None => {
                     self.watch = None;
                     // A server ends watches early when it stops, or when its store was replaced.
                     let lasted = self.opened_at.map(|at| at.elapsed().as_secs());
-                    if lasted.is_some_and(|seconds| seconds + 1 < WATCH_SECONDS) {
+                    if lasted.is_some_and(|seconds| seconds + 1 < WATCH_TIMEOUT_SECONDS) {
                         self.list_watch.relist();
                     }
                 }
@@ -291,7 +292,7 @@ mod tests {
             dialer: Dialer::new(Resolver::default()),
             timeout: Duration::from_secs(10),
         };
-        let selection = Selection {
+        let selection = ObjectSelection {
             namespace: None,
             labels: None,
             fields: None,
@@ -314,13 +315,13 @@ mod tests {
             advance(Duration::from_secs(1)).await;
         }
         assert!(task.handle_error(&refused(403)).is_none());
-        advance(GRACE_PERIOD).await;
+        advance(FAILURE_GRACE_PERIOD).await;
         assert!(task.handle_error(&refused(403)).is_some());
     }
 
     #[tokio::test]
     async fn remedy_names_the_setting_or_rbac_file() {
-        let advice = |code| task().problem(&refused(code)).advice();
+        let advice = |code| task().outage_problem(&refused(code)).remedy_with_command();
         // Go servers return 400 for plain HTTP on a TLS port.
         assert!(advice(400).contains("SIDECAR_KUBECONFIG"));
         assert!(advice(403).ends_with("/rbac.yaml"));

@@ -22,9 +22,9 @@ const OBJECTS_MAX: usize = 300_000;
 /// Maximum length of Kubernetes' message about a pod that is shown, in characters.
 const REASON_CHARS_MAX: usize = 300;
 /// The health check type that uses the pod's readiness.
-const READINESS_CHECK: &str = "Kubernetes";
+const READINESS_CHECK_KIND: &str = "Kubernetes";
 /// Notice for a terminating pod. That happens in every rollout, so it is not a problem.
-pub(super) const TERMINATING: &str = "it is terminating and gets no new connections";
+pub(super) const TERMINATING_NOTICE: &str = "it is terminating and gets no new connections";
 
 /// Changes for the health checks and for the status.
 #[derive(Debug, Default)]
@@ -123,7 +123,7 @@ impl KubernetesStore {
                 update.events.push(SourceEvent::InitApply(instance));
             }
             if !remarks.is_empty() {
-                update.remarks.push((pod.subject(), remarks));
+                update.remarks.push((pod.qualified_name(), remarks));
             }
         }
         update.events.push(SourceEvent::InitDone);
@@ -162,7 +162,7 @@ impl KubernetesStore {
                 .collect();
             self.map_pod(key, pod, &services)
         });
-        if let Some(subject) = pod.or(before.as_ref()).map(Pod::subject) {
+        if let Some(subject) = pod.or(before.as_ref()).map(Pod::qualified_name) {
             update.remarks.push((subject, remarks));
         }
         if let Some(instance) = instance {
@@ -192,14 +192,14 @@ impl KubernetesStore {
             return (None, Vec::new());
         }
         if pod.state == PodState::Terminating {
-            return (None, vec![TERMINATING.to_owned()]);
+            return (None, vec![TERMINATING_NOTICE.to_owned()]);
         }
         let Some(node) = self.nodes.current.get(&pod.node) else {
             let remark = format!("it is not announced: its node {:?} is unknown", pod.node);
             return (None, vec![remark]);
         };
         let mut remarks = Vec::new();
-        let ports = open_ports(pod, services, node, &mut remarks);
+        let ports = node_ports_for_pod(pod, services, node, &mut remarks);
         let mode = ProxyMode::parse(pod.label(MODE_LABEL));
         if mode.is_none() {
             remarks.push(format!(
@@ -222,7 +222,7 @@ impl KubernetesStore {
             locality: None,
             traits: catalog::Tags::default(),
         };
-        let mistakes = crate::balancing::apply(&mut service, |name| {
+        let mistakes = crate::balancing::apply_settings(&mut service, |name| {
             pod.settings.get(name).map(String::as_str)
         });
         remarks.extend(
@@ -245,7 +245,7 @@ impl KubernetesStore {
             _ => (true, String::new()),
         };
         let check = CheckSpec {
-            kind: Some(READINESS_CHECK.to_owned()),
+            kind: Some(READINESS_CHECK_KIND.to_owned()),
             ..CheckSpec::default()
         };
         let mut instance = Instance::new(service, check);
@@ -259,7 +259,7 @@ impl KubernetesStore {
 
 impl Pod {
     /// Returns `NAMESPACE/NAME`, for messages.
-    fn subject(&self) -> String {
+    fn qualified_name(&self) -> String {
         format!("{}/{}", self.namespace, self.name)
     }
 
@@ -277,7 +277,7 @@ impl KubeService {
 
 /// Returns the node ports through which these Services reach the pod. If two have the same service
 /// port, the first wins. Adds a diagnostic for each reason why clients cannot reach the pod.
-fn open_ports(
+fn node_ports_for_pod(
     pod: &Pod,
     services: &[&KubeService],
     node: &Node,

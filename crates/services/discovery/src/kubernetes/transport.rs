@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 use super::{
     access::CredentialCache,
     credentials::ClusterCredentials,
-    watch::{ApiRequest, WATCH_SECONDS},
+    watch::{ApiRequest, WATCH_TIMEOUT_SECONDS},
 };
 use net::{
     connector::{Deadline, DialError, Dialer},
@@ -32,9 +32,9 @@ const PAGE_BYTES_MAX: usize = 64 << 20;
 /// continuously.
 const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Idle timeout of a watch, in case the server's closing of it was lost on the network.
-const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS + 5);
+const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS + 5);
 /// Keepalive interval. A server that vanished is detected after about three times this.
-const KEEPALIVE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Upper limit for a server's `Retry-After` delay.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
@@ -119,7 +119,8 @@ impl Transport {
         credentials: &Arc<ClusterCredentials>,
     ) -> Result<ApiResponse, ApiError> {
         let limit = self.connector.timeout;
-        let request = request(api_request, credentials).map_err(ApiError::Credentials)?;
+        let request =
+            build_http_request(api_request, credentials).map_err(ApiError::Credentials)?;
         let sent = timeout(limit, self.send(request, credentials)).await;
         let (head, body, connection) = sent.map_err(|_| ApiError::TimedOut(limit))??;
         let status = head.status;
@@ -160,8 +161,8 @@ impl Transport {
         let stream = dialer.connect(&credentials.server, deadline).await?;
         // Best effort: without it a vanished server is detected later.
         let keepalive = TcpKeepalive::new()
-            .with_time(KEEPALIVE)
-            .with_interval(KEEPALIVE)
+            .with_time(KEEPALIVE_INTERVAL)
+            .with_interval(KEEPALIVE_INTERVAL)
             .with_retries(2);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
         match &credentials.tls {
@@ -176,7 +177,7 @@ impl Transport {
 }
 
 /// Builds the HTTP request for an API request.
-fn request(
+fn build_http_request(
     api_request: &ApiRequest,
     credentials: &ClusterCredentials,
 ) -> Result<Request<Full<Bytes>>, String> {

@@ -20,7 +20,7 @@ use net::percent_encoded;
 /// Number of objects in a page of a listing: some megabytes.
 const PAGE_OBJECTS_MAX: u32 = 250;
 /// Time for which the server keeps a watch open, in seconds.
-pub(super) const WATCH_SECONDS: u64 = 290;
+pub(super) const WATCH_TIMEOUT_SECONDS: u64 = 290;
 /// Maximum size of an object in a watch: etcd stores none above 3 MiB.
 const OBJECT_BYTES_MAX: usize = 4 << 20;
 /// The status code for a resource version that is too old to watch from.
@@ -28,7 +28,7 @@ const HTTP_GONE: u16 = 410;
 
 /// Selection of objects.
 #[derive(Debug, Clone)]
-pub(super) struct Selection {
+pub(super) struct ObjectSelection {
     /// `None` means all namespaces, or objects that are in none.
     pub(super) namespace: Option<String>,
     pub(super) labels: Option<String>,
@@ -95,7 +95,7 @@ enum ListPosition {
 
 /// Watch state for the objects of one kind.
 pub(super) struct ListWatch<T> {
-    pub(super) selection: Selection,
+    pub(super) selection: ObjectSelection,
     position: ListPosition,
     /// Lines of the current watch.
     lines: LineBuffer,
@@ -103,7 +103,7 @@ pub(super) struct ListWatch<T> {
 }
 
 impl<T: KubernetesObject> ListWatch<T> {
-    pub(super) fn new(selection: Selection) -> Self {
+    pub(super) fn new(selection: ObjectSelection) -> Self {
         Self {
             position: match selection.from_cache {
                 true => ListPosition::Cached,
@@ -140,7 +140,7 @@ impl<T: KubernetesObject> ListWatch<T> {
                 percent_encoded(token)
             ),
             ListPosition::After(version) => format!(
-                "watch=true&allowWatchBookmarks=true&timeoutSeconds={WATCH_SECONDS}&resourceVersion={}",
+                "watch=true&allowWatchBookmarks=true&timeoutSeconds={WATCH_TIMEOUT_SECONDS}&resourceVersion={}",
                 percent_encoded(version)
             ),
         };
@@ -191,7 +191,7 @@ impl<T: KubernetesObject> ListWatch<T> {
     ///
     /// # Errors
     /// When the watch cannot continue.
-    pub(super) fn receive(&mut self, bytes: &[u8]) -> Result<(), WatchError> {
+    pub(super) fn receive_watch_bytes(&mut self, bytes: &[u8]) -> Result<(), WatchError> {
         self.lines.push(bytes);
         while let Some(line) = self.lines.pop() {
             // An unreadable change requires a listing, as the next watch would repeat it.
@@ -199,7 +199,7 @@ impl<T: KubernetesObject> ListWatch<T> {
             let Line::Whole(line) = line else {
                 return Err(WatchError::TooLong);
             };
-            let Change { kind, object } = serde_json::from_slice(&line)?;
+            let WatchLine { kind, object } = serde_json::from_slice(&line)?;
             let version = object["metadata"]["resourceVersion"].as_str();
             let version = version.filter(|version| !version.is_empty());
             self.position =
@@ -266,7 +266,7 @@ struct PageMeta {
 
 /// A line of a watch.
 #[derive(Deserialize)]
-struct Change {
+struct WatchLine {
     #[serde(rename = "type")]
     kind: String,
     object: Value,

@@ -18,7 +18,7 @@ use super::{
 };
 
 /// Maximum number of other addresses that are tested when the one in use fails.
-const ALTERNATIVES_MAX: usize = 8;
+const ALTERNATIVE_ADDRESSES_MAX: usize = 8;
 
 /// State of one name.
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ impl DnsName {
             return;
         }
         let was_rotating = self.former.is_rotating();
-        self.former.replace(old, address);
+        self.former.record_switch(old, address);
         self.former.count_change(now);
         if self.former.is_rotating() && !was_rotating {
             info!(
@@ -89,7 +89,7 @@ impl DnsName {
             return Vec::new();
         }
         let count = if self.outage.is_some() {
-            ALTERNATIVES_MAX
+            ALTERNATIVE_ADDRESSES_MAX
         } else {
             0
         };
@@ -99,7 +99,7 @@ impl DnsName {
 
     /// For the host's own name, records which addresses its servers listen on. Returns whether that
     /// changed.
-    pub(super) fn locate_servers(&mut self, tests: &PortTests, local_ip: IpAddr) -> bool {
+    pub(super) fn update_listen_scopes(&mut self, tests: &PortTests, local_ip: IpAddr) -> bool {
         let (Some(own_ports), Some(address)) = (&mut self.own_ports, self.address) else {
             return false;
         };
@@ -153,13 +153,13 @@ impl DnsName {
         );
         let outage = self.outage.get_or_insert_with(|| Outage::new(now));
         let new = outage.next_address(current, &tested, now)?;
-        self.former.replace(old, new);
+        self.former.record_switch(old, new);
         self.address = Some(new);
         Some(new)
     }
 
     /// Where the server of a port listens, if this is the host's own name.
-    pub(super) fn listening(&self, port: PortKey) -> ListenScope {
+    pub(super) fn listen_scope(&self, port: PortKey) -> ListenScope {
         let listening = self.own_ports.as_ref().and_then(|ports| ports.get(&port));
         listening.copied().unwrap_or_default()
     }

@@ -33,7 +33,7 @@ use crate::Instance;
 
 /// Interval between lookups of a name, and between tests of its ports. The resolver's cache answers
 /// most lookups.
-const INTERVAL: Duration = Duration::from_secs(2);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of former addresses in a record, which has to fit into a datagram.
 const FORMER_ADDRESSES_MAX: usize = 8;
 
@@ -65,7 +65,7 @@ impl DnsNames {
         // Prefer the IP family of the advertised address: other hosts connect too, and are known to
         // support it.
         let mut tracker =
-            NameTracker::new(resolver, INTERVAL).preferring_family_of(config.advertise_ip);
+            NameTracker::new(resolver, RESOLVE_INTERVAL).preferring_family_of(config.advertise_ip);
         // Start from the previous agent's addresses, so that a failover during the agent's restart
         // is detected.
         let mut names = BTreeMap::new();
@@ -87,15 +87,15 @@ impl DnsNames {
 
     /// Follows the names of `instances` from now on, and waits for the addresses of new ones, at
     /// most for `timeout`.
-    pub async fn follow(&mut self, instances: &[Instance], timeout: Duration) {
+    pub async fn track_names(&mut self, instances: &[Instance], timeout: Duration) {
         self.set_instances(instances);
         self.tracker.wait_for_first_results(timeout).await;
         self.apply_lookups();
         // Test the host's own name first, so that its ports are never announced at the wrong
         // address. These tests are local and fast.
         let tests = PortTests::run(self.ports_to_test(|name| name.own_ports.is_some())).await;
-        self.evaluate(&tests);
-        self.publish();
+        self.apply_port_tests(&tests);
+        self.publish_addresses();
     }
 
     fn set_instances(&mut self, instances: &[Instance]) {
@@ -104,7 +104,7 @@ impl DnsNames {
             name.ports.clear();
         }
         for service in instances.iter().map(|instance| &instance.service) {
-            for (text, port) in service.port_list().iter().filter_map(named_port) {
+            for (text, port) in service.port_list().iter().filter_map(dns_name_and_port) {
                 let name = self.names.entry(text).or_default();
                 name.instances.insert(service.id.clone());
                 name.ports.insert(port);
@@ -136,10 +136,10 @@ impl DnsNames {
                     self.tests_due = None;
                     false
                 }
-                Some(Ok(tests)) = self.tests.join_next() => self.evaluate(&tests),
+                Some(Ok(tests)) = self.tests.join_next() => self.apply_port_tests(&tests),
             };
             if has_changed {
-                return self.publish();
+                return self.publish_addresses();
             }
         }
     }
@@ -167,7 +167,7 @@ impl DnsNames {
         let local_ip = self.local_ip();
         let names = self.names.iter().filter(|(_, name)| is_wanted(name));
         Vec::from_iter(names.flat_map(|(text, name)| {
-            name.ports_to_test(&self.tracker.alternatives(text), local_ip)
+            name.ports_to_test(&self.tracker.alternative_addresses(text), local_ip)
         }))
     }
 
@@ -178,16 +178,16 @@ impl DnsNames {
 
     /// Applies the results of port tests and any expired timeouts, and schedules the next tests.
     /// Returns whether a service record may have to change.
-    fn evaluate(&mut self, tests: &PortTests) -> bool {
+    fn apply_port_tests(&mut self, tests: &PortTests) -> bool {
         let (now, local_ip) = (Instant::now(), self.local_ip());
         let failing = self.host_tx.borrow().failing_targets.clone();
         let mut has_changed = false;
         for (text, name) in &mut self.names {
-            has_changed |= name.locate_servers(tests, local_ip);
-            let alternatives = self.tracker.alternatives(text);
+            has_changed |= name.update_listen_scopes(tests, local_ip);
+            let alternatives = self.tracker.alternative_addresses(text);
             if let Some(address) = name.fail_over(&alternatives, tests, &failing, now) {
                 info!(name = text, %address, "an address of a DNS name has failed, so another one is used");
-                self.tracker.switch(text, address);
+                self.tracker.switch_address(text, address);
                 has_changed = true;
             }
             if name.former.end_rotation(now) {
@@ -195,11 +195,11 @@ impl DnsNames {
                 has_changed = true;
             }
         }
-        self.tests_due = (!self.names.is_empty()).then(|| now + INTERVAL);
+        self.tests_due = (!self.names.is_empty()).then(|| now + RESOLVE_INTERVAL);
         has_changed
     }
 
-    fn publish(&self) {
+    fn publish_addresses(&self) {
         let addresses = BTreeMap::from_iter(self.tracker.addresses());
         let (mut own_names, mut loopback_ports) = (BTreeSet::new(), BTreeMap::new());
         for (text, name) in self
@@ -211,7 +211,7 @@ impl DnsNames {
             let ports = name
                 .ports
                 .iter()
-                .filter(|port| name.listening(**port) == ListenScope::Both);
+                .filter(|port| name.listen_scope(**port) == ListenScope::Both);
             loopback_ports.extend(ports.filter_map(|port| Some((*port, name.address?))));
         }
         self.host_tx.send_if_modified(|host| {
@@ -227,7 +227,7 @@ impl DnsNames {
 
     /// Writes the current and the former addresses into the record of `instance`. Returns whether
     /// that has changed.
-    pub fn apply(&self, instance: &mut Instance) -> bool {
+    pub fn apply_addresses(&self, instance: &mut Instance) -> bool {
         let service = &mut instance.service;
         let written = instance
             .written_ports
@@ -237,7 +237,7 @@ impl DnsNames {
         let mut locality = service.locality;
         for port in &mut ports {
             let named =
-                named_port(port).and_then(|(text, key)| Some((self.names.get(&text)?, key)));
+                dns_name_and_port(port).and_then(|(text, key)| Some((self.names.get(&text)?, key)));
             let Some((
                 name @ DnsName {
                     address: Some(address),
@@ -248,11 +248,11 @@ impl DnsNames {
             else {
                 continue;
             };
-            port.ip = match name.listening(key) {
+            port.ip = match name.listen_scope(key) {
                 ListenScope::Loopback => address.to_string(),
                 ListenScope::Advertised | ListenScope::Both => self.advertise_ip.to_string(),
             };
-            former.extend(name.former.abandoned());
+            former.extend(name.former.abandoned_addresses());
             if name.own_ports.is_some() {
                 // The service may be meant for each host's own clients, like a cache.
                 locality = locality.or(Some(LocalityPolicy::Host));
@@ -292,7 +292,7 @@ impl DnsNames {
 }
 
 /// Returns the name to resolve for a port, in lower case, and the real port.
-fn named_port(port: &Port) -> Option<(String, PortKey)> {
+fn dns_name_and_port(port: &Port) -> Option<(String, PortKey)> {
     let key = (port.protocol()?, port.port);
     (port.service_port != 0 && Port::is_dns_name(&port.ip))
         .then(|| (port.ip.to_ascii_lowercase(), key))

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// How long an address may refuse all connections while its health check still passes. That check
 /// may use another address, or none.
-const CLOSED_MAX: Duration = Duration::from_secs(10);
+const REFUSING_DURATION_MAX: Duration = Duration::from_secs(10);
 /// Backoff between rounds of trying all other addresses.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(60));
 
@@ -49,12 +49,12 @@ pub(super) struct Outage {
 }
 
 impl AddressHealth {
-    fn is_closed(self) -> bool {
+    fn are_all_ports_closed(self) -> bool {
         self.ports > 0 && self.open_ports == 0
     }
 
     pub(super) fn is_working(self) -> bool {
-        self.checks == CheckSummary::Passing && !self.is_closed()
+        self.checks == CheckSummary::Passing && !self.are_all_ports_closed()
     }
 }
 
@@ -77,14 +77,14 @@ impl Outage {
         now: Instant,
     ) -> Option<IpAddr> {
         self.closed_since = current
-            .is_closed()
+            .are_all_ports_closed()
             .then(|| self.closed_since.unwrap_or(now));
         let mut candidates = alternatives.iter().filter_map(|&(address, open_ports)| {
             let is_closed = AddressHealth {
                 open_ports,
                 ..current
             }
-            .is_closed();
+            .are_all_ports_closed();
             (open_ports >= current.open_ports && !is_closed).then_some(address)
         });
         let next = candidates.clone().next()?;
@@ -93,7 +93,9 @@ impl Outage {
         self.first_address = first.or(Some(current.address));
 
         let is_due = match self.closed_since {
-            Some(since) => current.checks == CheckSummary::Failed || now - since >= CLOSED_MAX,
+            Some(since) => {
+                current.checks == CheckSummary::Failed || now - since >= REFUSING_DURATION_MAX
+            }
             None => {
                 current.checks == CheckSummary::Failed
                     && (first.is_some() || now >= self.next_trial)

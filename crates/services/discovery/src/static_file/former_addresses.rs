@@ -10,14 +10,14 @@ use std::{net::IpAddr, time::Duration};
 use tokio::time::Instant;
 
 /// Changes that are at least this far apart are unrelated.
-const SERIES_GAP: Duration = Duration::from_secs(300);
+const CHANGE_SERIES_GAP: Duration = Duration::from_secs(300);
 /// Number of changes in a series that count as failovers: one, and its failback.
-const FAILOVERS_MAX: u32 = 2;
+const FAILOVERS_PER_SERIES_MAX: u32 = 2;
 /// A rotation is over after this many times the longest gap between its changes.
-const ROTATION_END_GAPS: u32 = 3;
+const ROTATION_END_GAP_FACTOR: u32 = 3;
 /// Minimum time without a change before a rotation is over. Name servers with inconsistent caches
 /// cause a short rotation after a failover.
-const ROTATION_MIN: Duration = Duration::from_secs(15);
+const ROTATION_QUIET_TIME_MIN: Duration = Duration::from_secs(15);
 /// Maximum number of addresses to remember. They are gossiped, and a name may never repeat one.
 const ADDRESSES_MAX: usize = 4;
 
@@ -31,7 +31,7 @@ pub(super) struct FormerAddresses {
     rotates_until: Option<Instant>,
 }
 
-/// Changes that have followed each other within [`SERIES_GAP`].
+/// Changes that have followed each other within [`CHANGE_SERIES_GAP`].
 #[derive(Debug, Clone, Copy)]
 struct ChangeSeries {
     changes: u32,
@@ -41,7 +41,7 @@ struct ChangeSeries {
 
 impl FormerAddresses {
     /// Records that the name has another address in use, for whatever reason.
-    pub(super) fn replace(&mut self, old: IpAddr, new: IpAddr) {
+    pub(super) fn record_switch(&mut self, old: IpAddr, new: IpAddr) {
         self.addresses
             .retain(|address| ![old, new].contains(address));
         self.addresses.push(old);
@@ -53,7 +53,7 @@ impl FormerAddresses {
     /// Records that DNS has stopped listing the address in use.
     pub(super) fn count_change(&mut self, now: Instant) {
         let series = match self.series {
-            Some(series) if now - series.last_change < SERIES_GAP => ChangeSeries {
+            Some(series) if now - series.last_change < CHANGE_SERIES_GAP => ChangeSeries {
                 changes: series.changes.saturating_add(1),
                 last_change: now,
                 longest_gap: series.longest_gap.max(now - series.last_change),
@@ -64,8 +64,9 @@ impl FormerAddresses {
                 longest_gap: Duration::ZERO,
             },
         };
-        let awaited = (series.longest_gap * ROTATION_END_GAPS).clamp(ROTATION_MIN, SERIES_GAP);
-        self.rotates_until = (series.changes > FAILOVERS_MAX).then(|| now + awaited);
+        let awaited = (series.longest_gap * ROTATION_END_GAP_FACTOR)
+            .clamp(ROTATION_QUIET_TIME_MIN, CHANGE_SERIES_GAP);
+        self.rotates_until = (series.changes > FAILOVERS_PER_SERIES_MAX).then(|| now + awaited);
         self.series = Some(series);
     }
 
@@ -79,7 +80,7 @@ impl FormerAddresses {
     }
 
     /// The addresses that should have no connections.
-    pub(super) fn abandoned(&self) -> &[IpAddr] {
+    pub(super) fn abandoned_addresses(&self) -> &[IpAddr] {
         if self.is_rotating() {
             &[]
         } else {
@@ -103,14 +104,14 @@ mod tests {
             let now = start + Duration::from_secs(second);
             if changes_at(second) {
                 let next = (current + 1) % servers;
-                former.replace(address(current), address(next));
+                former.record_switch(address(current), address(next));
                 former.count_change(now);
                 current = next;
             }
             former.end_rotation(now);
-            assert!(!former.abandoned().contains(&address(current)));
+            assert!(!former.abandoned_addresses().contains(&address(current)));
             assert!(former.addresses.len() <= ADDRESSES_MAX);
-            if former.abandoned().contains(&address(connected)) {
+            if former.abandoned_addresses().contains(&address(connected)) {
                 connected = current;
                 disconnects.push(second);
             }

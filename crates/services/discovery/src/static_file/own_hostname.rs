@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 /// The address that Debian and Ubuntu give to the host's name and its aliases.
-const HOSTNAME_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
+const DEBIAN_HOSTNAME_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 
 /// Returns whether `name` resolves to the loopback `address` only because it is one of the
 /// `hostnames`. Any other name with such an address is meant to stay on its host, like `localhost`.
@@ -13,7 +13,7 @@ pub(super) fn is_own_name(name: &str, address: IpAddr, hostnames: &[String]) -> 
     let is_hostname = |hostname: &String| first_label(hostname) == first_label(name);
     address.is_loopback()
         && !name.split('.').any(|label| label == "localhost")
-        && (address == HOSTNAME_ADDRESS || hostnames.iter().any(is_hostname))
+        && (address == DEBIAN_HOSTNAME_ADDRESS || hostnames.iter().any(is_hostname))
 }
 
 /// The addresses on which the server of a port listens.

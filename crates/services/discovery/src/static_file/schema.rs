@@ -118,23 +118,23 @@ impl StaticTarget {
 
 impl RawService {
     /// The instance's record; `hostname` and `ip` are the defaults for missing values.
-    pub(super) fn record(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> Service {
-        let mut record = self.plain_record(hostname, ip, created);
+    pub(super) fn to_record(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> Service {
+        let mut record = self.record_without_balancing(hostname, ip, created);
         // Ignore the diagnostics: `check` has already validated these settings.
         self.add_balancing(&mut record);
         record
     }
 
     fn add_balancing(&self, record: &mut Service) -> Vec<Diagnostic> {
-        balancing::apply(record, |name| match name {
-            balancing::STICKY => Some(&self.sticky.0),
-            balancing::BACKUP => Some(&self.backup.0),
-            balancing::PLAIN_BACKUP => Some(&self.plain_backup.0),
+        balancing::apply_settings(record, |name| match name {
+            balancing::STICKY_LABEL => Some(&self.sticky.0),
+            balancing::BACKUP_LABEL => Some(&self.backup.0),
+            balancing::LEGACY_BACKUP_LABEL => Some(&self.plain_backup.0),
             _ => Some(&self.on_unhealthy.0),
         })
     }
 
-    fn plain_record(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> Service {
+    fn record_without_balancing(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> Service {
         let or = |text: &str, default: &str| {
             let text = text.trim_matches(is_invisible);
             if text.is_empty() {
@@ -175,7 +175,8 @@ impl RawService {
     }
 
     fn check(&self) -> Result<(), String> {
-        let mut record = self.plain_record("any", IpAddr::from([0, 0, 0, 0]), Timestamp::EPOCH);
+        let mut record =
+            self.record_without_balancing("any", IpAddr::from([0, 0, 0, 0]), Timestamp::EPOCH);
         record.id.push_str("any");
         if let Some(mistake) = self.add_balancing(&mut record).pop() {
             return Err(mistake.text);

@@ -552,12 +552,14 @@ async fn errors_have_kinds_and_invalid_content_is_a_problem_while_it_lasts() {
     ));
     std::fs::write(&path, "[7]").unwrap();
     let error = read(&watcher.config).await.unwrap_err();
-    let problem = error.problem(&path);
+    let problem = error.to_problem(&path);
     assert_eq!(
-        (error.state(), &problem.what),
+        (error.source_state(), &problem.what),
         ("invalid", &error.to_string())
     );
-    watcher.reporter.mark_lost(error.state(), problem, 0, None);
+    watcher
+        .reporter
+        .mark_lost(error.source_state(), problem, 0, None);
     assert_eq!(watcher.reporter.outage.problems().len(), 1);
     std::fs::write(&path, "[]").unwrap();
     let instances = read(&watcher.config).await.unwrap();
@@ -612,15 +614,15 @@ async fn routed_name_has_its_stored_address_until_the_first_answer() {
     });
     let mut instance = written[0].clone();
     let ips = |instance: &Instance| [0, 1].map(|at| instance.service.port_list()[at].ip.clone());
-    names.follow(&written, FIRST_LOOKUP_TIMEOUT).await;
-    assert!(names.apply(&mut instance));
+    names.track_names(&written, FIRST_LOOKUP_TIMEOUT).await;
+    assert!(names.apply_addresses(&mut instance));
     assert_eq!(ips(&instance), ["10.0.0.7", "DB.localhost"]);
 
     names.changed().await;
-    assert!(names.apply(&mut instance));
+    assert!(names.apply_addresses(&mut instance));
     assert_eq!(ips(&instance), ["127.0.0.1", "DB.localhost"]);
-    assert!(!names.apply(&mut instance));
-    assert_eq!(instance.as_written().as_ref(), written.first());
+    assert!(!names.apply_addresses(&mut instance));
+    assert_eq!(instance.with_unresolved_names().as_ref(), written.first());
     assert_eq!(instance.container_names()[0], "DB.localhost:1");
 }
 
@@ -638,7 +640,7 @@ async fn address_of_the_previous_agent_is_a_former_one_even_if_dns_answers_befor
         ..LocalHost::default()
     });
     names.changed().await;
-    names.follow(&written, FIRST_LOOKUP_TIMEOUT).await;
-    names.apply(&mut written[0]);
+    names.track_names(&written, FIRST_LOOKUP_TIMEOUT).await;
+    names.apply_addresses(&mut written[0]);
     assert!(written[0].service.traits.former_addresses().eq([previous]));
 }

@@ -10,10 +10,10 @@ use net::{
 };
 use sys::subprocess::shell_words;
 
-use super::{Check, GrpcTarget, HEADER, port};
+use super::{Check, GrpcTarget, HEADER_LABEL_PREFIX, port};
 
 /// Builds an `HttpGet` check, validating the URL.
-pub(super) fn http_get(url: String, headers: HeaderMap) -> Result<Check, String> {
+pub(super) fn http_get_check(url: String, headers: HeaderMap) -> Result<Check, String> {
     if url.trim().is_empty() {
         return Err("HttpGet needs a URL as its argument (HealthCheckArgs)".to_owned());
     }
@@ -34,7 +34,7 @@ const FRAMING_HEADERS: [&str; 4] = [
 const HEADERS_MAX: usize = 64;
 
 /// Header fields of an HTTP check. Invalid ones are left out, with a notice.
-pub(super) fn headers(instance: &Instance, notices: &mut Vec<Diagnostic>) -> HeaderMap {
+pub(super) fn parse_headers(instance: &Instance, notices: &mut Vec<Diagnostic>) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for (name, value) in &instance.check.headers.0 {
         let field = (name.parse::<HeaderName>(), value.parse::<HeaderValue>());
@@ -52,13 +52,13 @@ pub(super) fn headers(instance: &Instance, notices: &mut Vec<Diagnostic>) -> Hea
             (_, Err(_)) => "its value has characters that are not allowed in header fields",
         };
         let text = format!("header {name:?} of the health check is ignored: {reason}");
-        notices.push(Diagnostic::new(text).remove_label(&format!("{HEADER}{name}")));
+        notices.push(Diagnostic::new(text).remove_label(&format!("{HEADER_LABEL_PREFIX}{name}")));
     }
     headers
 }
 
 /// Builds an `External` check from a command line.
-pub(super) fn external(line: &str) -> Result<Check, String> {
+pub(super) fn external_check(line: &str) -> Result<Check, String> {
     match shell_words::split(line) {
         Ok(words) if words.is_empty() => {
             Err("External needs a command line as its argument (HealthCheckArgs)".to_owned())
@@ -72,7 +72,7 @@ pub(super) fn external(line: &str) -> Result<Check, String> {
 }
 
 /// Builds a `Tcp` check from `host:port` or `tcp://host:port`.
-pub(super) fn tcp(text: &str, instance: &Instance) -> Result<Check, String> {
+pub(super) fn tcp_check(text: &str, instance: &Instance) -> Result<Check, String> {
     let authority = text.strip_prefix("tcp://").unwrap_or(text);
     let address = Address::parse(authority).map_err(|error| {
         let error = redact_reason(text, error);
@@ -89,12 +89,12 @@ pub(super) fn tcp(text: &str, instance: &Instance) -> Result<Check, String> {
 
 /// Builds the default check for a project's instance; `None` if it declares no TCP port. A worker
 /// may open a port briefly, and has not failed when it closes it.
-pub(super) fn any_tcp(instance: &Instance) -> Option<Check> {
+pub(super) fn any_tcp_check(instance: &Instance) -> Option<Check> {
     let ports = instance.service.port_list().iter();
     let ports = ports.filter(|port| port.is_private() && port.protocol() == Some(Protocol::Tcp));
     ports
         .clone()
-        .find(|port| !port.is_named() || instance.container_ports.contains(&port.port))?;
+        .find(|port| !port.is_routed_by_name() || instance.container_ports.contains(&port.port))?;
     let mut addresses = ports.map(|port| Address {
         host: port.ip.clone(),
         port: port.port,
@@ -106,7 +106,7 @@ pub(super) fn any_tcp(instance: &Instance) -> Option<Check> {
 
 /// Builds a `Grpc` check from `[scheme://]host:port[/service]`. The scheme is `grpc` or `http`, or
 /// `grpcs` or `https` for TLS.
-pub(super) fn grpc(text: &str) -> Result<Check, String> {
+pub(super) fn grpc_check(text: &str) -> Result<Check, String> {
     let fail = |error: String| {
         let error = redact_reason(text, error);
         let text = without_credentials(text);
@@ -133,7 +133,7 @@ pub(super) fn grpc(text: &str) -> Result<Check, String> {
 }
 
 /// Builds a check that uses the result of Docker's own health check.
-pub(super) fn docker(instance: &Instance) -> Result<Check, String> {
+pub(super) fn docker_check(instance: &Instance) -> Result<Check, String> {
     let health = instance.engine_health.clone().ok_or(
         "Docker uses the HEALTHCHECK of the container's image, but this instance has none; add one \
          to the image, or run the container with --health-cmd",
@@ -142,7 +142,7 @@ pub(super) fn docker(instance: &Instance) -> Result<Check, String> {
 }
 
 /// Builds a check that uses a pod's readiness.
-pub(super) fn kubernetes(instance: &Instance) -> Result<Check, String> {
+pub(super) fn kubernetes_check(instance: &Instance) -> Result<Check, String> {
     let readiness = instance.engine_health.clone().ok_or(
         "Kubernetes uses the readiness of a pod, but this instance is not a pod; use HttpGet, Tcp \
          or Grpc",

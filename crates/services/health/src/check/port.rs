@@ -9,18 +9,18 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use catalog::{Port, Protocol, Service};
 
-use super::ARGS;
-use crate::arguments::PortCall;
+use super::ARGS_LABEL;
+use crate::arguments::TemplatePortCall;
 use discovery::{Diagnostic, Instance, binding::Binding};
 use net::connector::Address;
 
 /// Maximum number of ServicePorts in one remedy.
-const REMEDIES_MAX: usize = 4;
+const SUGGESTED_PORTS_MAX: usize = 4;
 /// ServicePort in remedies for instances that have none.
 const SERVICE_PORT_EXAMPLE: u16 = 10080;
 /// Ports of servers that do not speak HTTP. Those that HTTP servers use as well, such as 9000 and
 /// 9092, are left out.
-const NOT_HTTP: [u16; 34] = [
+const NON_HTTP_PORTS: [u16; 34] = [
     21, 22, 23, 53, 389, 445, 636, // FTP, SSH, Telnet, DNS, LDAP, SMB
     25, 110, 143, 465, 587, 993, 995, // mail
     1433, 1521, 3306, 33060, 5432, 6432, // SQL Server, Oracle, MySQL, PostgreSQL, PgBouncer
@@ -33,7 +33,10 @@ const NOT_HTTP: [u16; 34] = [
 /// `advertise_ip`. If none of a container's published ports is announced, its own address is used.
 pub(super) fn default_authority(instance: &Instance, advertise_ip: IpAddr) -> Option<String> {
     let port = default_port(instance);
-    let mut endpoints = instance.bindings.iter().flat_map(Binding::endpoints);
+    let mut endpoints = instance
+        .bindings
+        .iter()
+        .flat_map(Binding::container_endpoints);
     if let Some(endpoint) = endpoints
         .next()
         .filter(|_| port.is_none_or(Port::is_private))
@@ -42,9 +45,9 @@ pub(super) fn default_authority(instance: &Instance, advertise_ip: IpAddr) -> Op
     }
     let port = port?;
     let address = match (port.ip.as_str(), port.ip.parse::<IpAddr>()) {
-        ("", _) => bracketed(advertise_ip),
-        (_, Ok(address)) if address.is_unspecified() => bracketed(advertise_ip),
-        (_, Ok(address)) => bracketed(address),
+        ("", _) => bracket_if_ipv6(advertise_ip),
+        (_, Ok(address)) if address.is_unspecified() => bracket_if_ipv6(advertise_ip),
+        (_, Ok(address)) => bracket_if_ipv6(address),
         (name, Err(_)) => name.to_owned(),
     };
     Some(format!("{address}:{}", port.port))
@@ -65,7 +68,7 @@ pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
 
 /// Whether an instance gets no default check because all its public ports are UDP. A failing check
 /// of a private port would take those out of service.
-pub(super) fn is_unchecked(instance: &Instance) -> bool {
+pub(super) fn are_public_ports_all_udp(instance: &Instance) -> bool {
     let ports = instance.service.port_list();
     ports.iter().any(|port| !port.is_private())
         && instance.bindings.is_empty()
@@ -84,7 +87,7 @@ pub(super) fn is_known_not_http(instance: &Instance) -> bool {
     inside
         .iter()
         .chain(others)
-        .any(|port| NOT_HTTP.contains(port))
+        .any(|port| NON_HTTP_PORTS.contains(port))
 }
 
 /// The number of a port inside its container.
@@ -120,14 +123,14 @@ pub(super) fn container_endpoints(
         // The host is a DNS name, resolved at check time, so match on the port alone.
         None => binding.port == address.port,
     })?;
-    let endpoints: Vec<SocketAddr> = binding.endpoints().collect();
+    let endpoints: Vec<SocketAddr> = binding.container_endpoints().collect();
     let own = ip.map(|ip| SocketAddr::new(ip, address.port));
     let is_own = own.is_some_and(|own| endpoints.contains(&own));
     (!is_own).then_some(endpoints)
 }
 
 /// Returns the ServicePort of the port that has this number in the container or on the host. If
-/// there is none, returns the ServicePorts of the protocol, up to [`REMEDIES_MAX`].
+/// there is none, returns the ServicePorts of the protocol, up to [`SUGGESTED_PORTS_MAX`].
 fn service_ports(instance: &Instance, number: i64, protocol: Protocol) -> Vec<u16> {
     let ports = instance.service.port_list().iter();
     let offered = ports.filter(|port| port.service_port != 0 && port.protocol() == Some(protocol));
@@ -148,12 +151,12 @@ fn service_ports(instance: &Instance, number: i64, protocol: Protocol) -> Vec<u1
         Some((false, meant)) => vec![*meant],
         _ => {
             let all = ranked.into_iter().map(|(_, port)| port);
-            all.take(REMEDIES_MAX).collect()
+            all.take(SUGGESTED_PORTS_MAX).collect()
         }
     }
 }
 
-fn bracketed(address: IpAddr) -> String {
+fn bracket_if_ipv6(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => address.to_string(),
         IpAddr::V6(address) => format!("[{address}]"),
@@ -161,10 +164,10 @@ fn bracketed(address: IpAddr) -> String {
 }
 
 /// Notice for a template call that found no port, with a suggested call.
-pub(super) fn missing_port_notice(call: PortCall, instance: &Instance) -> Diagnostic {
-    let PortCall { protocol, number } = call;
+pub(super) fn missing_port_notice(call: TemplatePortCall, instance: &Instance) -> Diagnostic {
+    let TemplatePortCall { protocol, number } = call;
     let ports = service_ports(instance, number, protocol);
-    let calls = ports.iter().map(|port| PortCall {
+    let calls = ports.iter().map(|port| TemplatePortCall {
         protocol,
         number: (*port).into(),
     });
@@ -183,13 +186,13 @@ pub(super) fn missing_port_notice(call: PortCall, instance: &Instance) -> Diagno
         [number, (*meant).into()].map(|port| format!("{} {port} ", protocol.as_str()));
     // Normalise the calls so that a space always follows the number.
     let args = args.replace(&format!("{number}}}}}"), &format!("{number} }}}}"));
-    remark.set_label(ARGS, args.replace(&wrong, &right))
+    remark.set_label(ARGS_LABEL, args.replace(&wrong, &right))
 }
 
 /// Suggests an example template call, and the ServicePort to add so that it works.
-fn suggest_service_port(call: PortCall, instance: &Instance) -> String {
+fn suggest_service_port(call: TemplatePortCall, instance: &Instance) -> String {
     let number = SERVICE_PORT_EXAMPLE.into();
-    let example = PortCall { number, ..call };
+    let example = TemplatePortCall { number, ..call };
     let inside = instance
         .bindings
         .iter()

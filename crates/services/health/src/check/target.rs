@@ -11,7 +11,7 @@ use std::{net::IpAddr, ops::Range};
 
 use catalog::{Port, Protocol};
 
-use super::{ARGS, CheckDefaults, CheckKind, KIND, port::container_port_of};
+use super::{ARGS_LABEL, CheckDefaults, CheckKind, KIND_LABEL, port::container_port_of};
 use crate::arguments;
 use discovery::{ContainerNetworkInfo, Diagnostic, Instance};
 use net::connector::Address;
@@ -20,7 +20,7 @@ use net::connector::Address;
 /// from inside the container.
 const HTTP_CLIENTS: [&str; 2] = ["curl", "wget"];
 /// DNS zones in which service names resolve to the proxy.
-const ZONES: [&str; 2] = [".sidecar", ".sidecar.local"];
+const SERVICE_DNS_ZONES: [&str; 2] = [".sidecar", ".sidecar.local"];
 
 /// A check whose address is not that of its instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,15 +33,16 @@ pub(super) enum WrongTarget {
 }
 
 /// Examines the address in the arguments of a check.
-pub(super) fn diagnose(
+pub(super) fn diagnose_wrong_target(
     kind: CheckKind,
     instance: &Instance,
     defaults: &CheckDefaults,
 ) -> Option<WrongTarget> {
     let args = instance.check.args.as_deref()?;
-    let (span, default_port) = authority(kind, args)?;
+    let (span, default_port) = find_authority(kind, args)?;
     let written = &args[span.clone()];
-    let evaluated = arguments::evaluate(written, &instance.service, defaults.advertise_ip).ok()?;
+    let evaluated =
+        arguments::evaluate_template(written, &instance.service, defaults.advertise_ip).ok()?;
     let address = Address::parse(&evaluated.text)
         .or_else(|_| Address::parse(&format!("{}:{default_port}", evaluated.text)))
         .ok()?;
@@ -50,7 +51,7 @@ pub(super) fn diagnose(
     let remark = match corrected_authority(&mistake, address.port, instance, defaults) {
         Some(right) => {
             let corrected = [&args[..span.start], &right, &args[span.end..]].concat();
-            Diagnostic::new(format!("{text}; write {right}")).set_label(ARGS, corrected)
+            Diagnostic::new(format!("{text}; write {right}")).set_label(ARGS_LABEL, corrected)
         }
         None => {
             let kind = match kind {
@@ -59,8 +60,8 @@ pub(super) fn diagnose(
             };
             let text = format!("{text}; use {} without arguments", kind.as_str());
             Diagnostic::new(text)
-                .set_label(KIND, kind.as_str())
-                .remove_label(ARGS)
+                .set_label(KIND_LABEL, kind.as_str())
+                .remove_label(ARGS_LABEL)
         }
     };
     Some(match mistake.is_certain {
@@ -89,7 +90,7 @@ fn find_target_error<'a>(
     let is_loopback = ["", "localhost"].contains(&&*name)
         || ip.is_some_and(|ip| ip.is_loopback() || ip.is_unspecified());
     let is_host = is_loopback || ip == Some(defaults.advertise_ip);
-    let is_in_zone = ZONES.iter().any(|zone| name.ends_with(zone));
+    let is_in_zone = SERVICE_DNS_ZONES.iter().any(|zone| name.ends_with(zone));
     let is_data_plane = is_in_zone || (!is_host && ip == Some(defaults.bind_ip));
 
     let ports = instance.service.port_list().iter();
@@ -169,7 +170,7 @@ fn corrected_authority(
 }
 
 /// Locates `host:port` in the arguments. Returns its byte range and the scheme's default port.
-fn authority(kind: CheckKind, args: &str) -> Option<(Range<usize>, u16)> {
+fn find_authority(kind: CheckKind, args: &str) -> Option<(Range<usize>, u16)> {
     let (before, rest) = args
         .split_once("://")
         .unwrap_or_else(|| ("", args.trim_start()));
@@ -257,7 +258,7 @@ mod tests {
         let (host, bind) = ([10, 0, 0, 1].into(), [192, 168, 168, 168].into());
         let defaults = CheckDefaults::new(host, bind, "", Duration::ZERO, Duration::ZERO);
         let kind = CheckKind::parse(instance.check.kind.as_deref().unwrap()).unwrap();
-        let (word, remark) = match diagnose(kind, instance, &defaults) {
+        let (word, remark) = match diagnose_wrong_target(kind, instance, &defaults) {
             None => return String::new(),
             Some(WrongTarget::Certain(remark)) => ("certain", remark),
             Some(WrongTarget::Possible(remark)) => ("possible", remark),

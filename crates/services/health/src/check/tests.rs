@@ -32,7 +32,7 @@ fn instance(kind: &str, args: &str) -> Instance {
 
 /// The check of an instance, and its notices.
 fn planned(instance: &Instance) -> (Check, Vec<String>) {
-    let plan = plan(instance, &defaults("/version"));
+    let plan = build_plan(instance, &defaults("/version"));
     let notices = plan.notices.iter().chain(&plan.default_notice);
     (plan.check, notices.map(Diagnostic::to_string).collect())
 }
@@ -202,7 +202,7 @@ fn default_endpoint_may_be_empty_or_a_template() {
         ("ping", "http://10.0.0.1:32768/ping"),
         ("/{{ .Name }}", "http://10.0.0.1:32768/web"),
     ] {
-        assert_eq!(plan(&instance, &defaults(endpoint)).check, http(url));
+        assert_eq!(build_plan(&instance, &defaults(endpoint)).check, http(url));
     }
 }
 
@@ -304,7 +304,7 @@ fn constant_check_ignores_rise_and_fall() {
     let mut instance = instance("AlwaysSuccessful", "");
     (instance.check.rise, instance.check.fall) = (Some("9".to_owned()), Some("9".to_owned()));
 
-    assert_eq!(plan(&instance, &defaults("")).policy, POLICY);
+    assert_eq!(build_plan(&instance, &defaults("")).policy, POLICY);
 }
 
 #[test]
@@ -313,7 +313,7 @@ fn invalid_setting_does_not_affect_the_others() {
     instance.check.interval = Some("soon".to_owned());
     instance.check.rise = Some("2".to_owned());
 
-    let plan = plan(&instance, &defaults(""));
+    let plan = build_plan(&instance, &defaults(""));
     assert_eq!(plan.policy, CheckPolicy { rise: 2, ..POLICY });
     assert!(
         matches!(&plan.notices[..], [notice] if notice.text.contains("(HealthCheckInterval)")),
@@ -392,7 +392,7 @@ fn instance_with_an_unreachable_port_is_checked_at_another_or_fails() {
     assert!(matches!(planned(&member).0, Check::Tcp { .. }));
     for mut instance in [standalone, member] {
         instance.service.ports = None;
-        assert_eq!(planned(&instance).0, Check::unreachable());
+        assert_eq!(planned(&instance).0, Check::for_unreachable_ports());
         instance.guidance.is_unreachable = false;
         assert_eq!(planned(&instance).0, Check::AlwaysSuccessful);
     }

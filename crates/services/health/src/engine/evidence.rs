@@ -6,25 +6,29 @@ use tokio::time::Instant;
 
 use super::CheckOutcome;
 use crate::{check::CheckPlan, probe::ProbeFailure, status::CheckEvidence};
-use discovery::wall_clock;
+use discovery::rfc3339_from_now;
 
 /// Maximum length of an instance's output that is shown, in bytes.
-const SHOWN_BYTES_MAX: usize = 1024;
+const SHOWN_OUTPUT_BYTES_MAX: usize = 1024;
 
 /// Builds the operator-facing record of a check result, including the known cause of a failure.
-pub(super) fn evidence(outcome: &CheckOutcome, plan: &CheckPlan, now: Instant) -> CheckEvidence {
+pub(super) fn build_evidence(
+    outcome: &CheckOutcome,
+    plan: &CheckPlan,
+    now: Instant,
+) -> CheckEvidence {
     let has_answered = outcome
         .result
         .as_ref()
         .is_err_and(ProbeFailure::has_responded);
-    let (summary, output) = match (&outcome.result, plan.cause(has_answered)) {
+    let (summary, output) = match (&outcome.result, plan.failure_cause(has_answered)) {
         (Ok(success), _) => (success.summary.clone(), success.output.as_str()),
         (Err(failure), None) => (failure.to_string(), failure.output()),
         (Err(failure), Some(cause)) => (format!("{failure}; {cause}"), failure.output()),
     };
     CheckEvidence {
         healthy: outcome.result.is_ok(),
-        at: wall_clock(Duration::ZERO),
+        at: rfc3339_from_now(Duration::ZERO),
         ended: now,
         took: outcome.took,
         summary,
@@ -38,6 +42,8 @@ pub(super) fn evidence(outcome: &CheckOutcome, plan: &CheckPlan, now: Instant) -
 
 fn truncate(text: &str) -> &str {
     let bounds = text.char_indices().map(|(at, char)| at + char.len_utf8());
-    let end = bounds.take_while(|end| *end <= SHOWN_BYTES_MAX).last();
+    let end = bounds
+        .take_while(|end| *end <= SHOWN_OUTPUT_BYTES_MAX)
+        .last();
     &text[..end.unwrap_or(0)]
 }

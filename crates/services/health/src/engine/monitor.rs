@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    Findings, HealthChecker, MonitoredInstance,
+    CheckFindings, HealthChecker, MonitoredInstance,
     task::{CheckOutcome, CheckTask},
 };
 use crate::{
@@ -30,7 +30,7 @@ pub(super) const START_PERIOD: Duration = Duration::from_secs(30);
 #[derive(Default)]
 struct CarriedState {
     last: Option<CheckEvidence>,
-    findings: Findings,
+    findings: CheckFindings,
     /// Kept because a new reporter would log each ongoing problem as resolved and raised again.
     reporter: Reporter,
     starting_until: Option<Instant>,
@@ -42,17 +42,17 @@ impl<P: Probe> HealthChecker<P> {
     /// Starts to check an instance, or restarts the check after a change. A changed instance keeps
     /// its status until the new check has decided, since the old results are the best available. An
     /// instance that replaces a `predecessor` likewise starts with that one's status.
-    pub(super) fn monitor(
+    pub(super) fn start_monitoring(
         &mut self,
         mut instance: Instance,
         predecessor: Option<&str>,
     ) -> Option<LocalUpdate> {
         instance.is_leaving |= self.config.withdrawal.is_cancelled();
         let (id, name) = (&instance.service.id, &instance.service.name);
-        let url = self.nat.listener(&instance);
+        let url = self.nat.local_listener_url(&instance);
         self.update_listener(id, url.map(|url| (format!("Service({name}-{id})"), url)));
         let mut previous = self.monitored.remove(id);
-        let plan = self.plan(&instance, previous.as_ref());
+        let plan = self.plan_check(&instance, previous.as_ref());
 
         // A change that does not affect the check leaves its task running, and so keeps its
         // schedule.
@@ -80,17 +80,17 @@ impl<P: Probe> HealthChecker<P> {
             },
         };
         let monitored = self.start_tasks(instance, plan, state, kept);
-        Some(self.publish(monitored))
+        Some(self.store_and_publish(monitored))
     }
 
-    fn plan(&self, instance: &Instance, previous: Option<&MonitoredInstance>) -> CheckPlan {
-        let mut plan = self.nat.plan(instance, &self.defaults);
+    fn plan_check(&self, instance: &Instance, previous: Option<&MonitoredInstance>) -> CheckPlan {
+        let mut plan = self.nat.plan_check(instance, &self.defaults);
         // If the port already needed the TCP fallback, do not send it another HTTP request.
         if let (Some(trial), Some(previous)) = (&plan.trial, previous)
             && trial.fallback == previous.plan.check
             && previous.plan.default_notice.is_some()
         {
-            plan.fall_back();
+            plan.fall_back_to_tcp();
         }
         plan
     }
@@ -113,7 +113,7 @@ impl<P: Probe> HealthChecker<P> {
             let (name, instance) = (&service.name, &service.id);
             let (kind, check) = (plan.kind.as_str(), &plan.check);
             tracing::debug!(service = %name, %instance, kind, %check, "checking instance");
-            state.restart();
+            state.reset_streak();
         }
         state
     }
@@ -139,7 +139,7 @@ impl<P: Probe> HealthChecker<P> {
             }
             // The known fault stands until the new examination has a result.
             Some(container) => {
-                let watch = container.watch(self.generation, self.examined_tx.clone());
+                let watch = container.examine_until_open(self.generation, self.examined_tx.clone());
                 let examination = AbortOnDropHandle::new(sys::task::spawn(watch));
                 (kept.fault, Some(examination))
             }
@@ -169,9 +169,9 @@ impl<P: Probe> HealthChecker<P> {
 
     /// Stores an instance whose check has begun, and shows its status and problems. Returns the
     /// update for the catalog.
-    fn publish(&mut self, mut monitored: MonitoredInstance) -> LocalUpdate {
-        monitored.report();
-        let update = monitored.update();
+    fn store_and_publish(&mut self, mut monitored: MonitoredInstance) -> LocalUpdate {
+        monitored.report_problems();
+        let update = monitored.to_local_update();
         let id = monitored.service.id.clone();
         let crash = monitored.plan.crash().map(|crash| CheckOutcome {
             id: id.clone(),
@@ -223,10 +223,10 @@ impl MonitoredInstance {
             self.is_leaving != instance.is_leaving || self.container_names != container_names;
         self.is_leaving = instance.is_leaving;
         self.container_names = container_names;
-        let update = differs.then(|| self.update());
+        let update = differs.then(|| self.to_local_update());
         self.is_unlabelled = instance.is_unlabelled;
         self.guidance = instance.guidance;
-        self.report();
+        self.report_problems();
         update
     }
 
@@ -236,7 +236,7 @@ impl MonitoredInstance {
             last: self.last,
             findings: match self.plan.check == next.check {
                 true => self.findings,
-                false => Findings::default(),
+                false => CheckFindings::default(),
             },
             reporter: self.reporter,
             starting_until: self.starting_until,

@@ -5,13 +5,13 @@ use discovery::Diagnostic;
 use problem::{Problem, shell_quote};
 
 use super::MonitoredInstance;
-use crate::{check::Check, flap_damping::DAMPING_RULE};
+use crate::{check::Check, flap_damping::DAMPING_RULE_TEXT};
 
 impl MonitoredInstance {
     /// Registers the instance's problems. None are registered for an unlabelled container, or if
     /// the source already reports a crash, a restart loop or unreachable ports, which explain
     /// everything else.
-    pub(super) fn report(&mut self) {
+    pub(super) fn report_problems(&mut self) {
         let lacks_port =
             self.guidance.is_unreachable && matches!(self.plan.check, Check::Unusable { .. });
         let is_explained = self.guidance.is_restarting || self.plan.crash().is_some() || lacks_port;
@@ -42,14 +42,16 @@ impl MonitoredInstance {
     /// Whether the instance is in its start period, in which failures are expected. Docker has its
     /// own start period for its checks.
     fn is_starting(&self) -> bool {
-        self.starting_until.is_some() && !self.plan.check.is_constant()
+        self.starting_until.is_some() && !self.plan.check.has_constant_result()
     }
 
     /// The problem of a container that refuses its clients although its check, such as a
     /// HEALTHCHECK, does not fail.
     fn connection_refused_problem(&self) -> Option<Problem> {
         let fault = self.fault.as_ref().filter(|fault| fault.is_certain)?;
-        let problem = self.warning(" cannot be reached").because(&fault.cause);
+        let problem = self
+            .base_warning(" cannot be reached")
+            .because(&fault.cause);
         Some(problem.fix(&fault.remedy))
     }
 
@@ -63,7 +65,7 @@ impl MonitoredInstance {
         if texts.is_empty() {
             return None;
         }
-        let mut problem = self.warning(" has an invalid health check");
+        let mut problem = self.base_warning(" has an invalid health check");
         problem.what = format!("{}: {}", self.display_name(), texts.join("; "));
         // An unusable check may be caused by a wrong port label, so include the source's fix then
         // too.
@@ -87,10 +89,10 @@ impl MonitoredInstance {
             true => " has just started and does not pass its check yet",
             false => " is unhealthy",
         };
-        let (plan, problem) = (&self.plan, self.warning(state));
+        let (plan, problem) = (&self.plan, self.base_warning(state));
         if self.state.damped_until().is_some() {
             let cause = format!(
-                "the instance works again, but is held back because it keeps failing: {DAMPING_RULE}"
+                "the instance works again, but is held back because it keeps failing: {DAMPING_RULE_TEXT}"
             );
             return Some(
                 problem
@@ -107,11 +109,11 @@ impl MonitoredInstance {
         let cause = format!("{}: {}{output}", plan.kind.as_str(), last.summary);
         let problem = problem.because(&cause);
         let has_answered = self.findings.has_answered;
-        let is_explained = plan.cause(has_answered).is_some();
+        let is_explained = plan.failure_cause(has_answered).is_some();
         // Docker's userland proxy accepts connections for a container that refuses them, which
         // looks like a response.
         if let Some(fault) = &self.fault
-            && (fault.is_certain || (!has_answered && plan.check.connects()))
+            && (fault.is_certain || (!has_answered && plan.check.needs_connection()))
             && !is_explained
         {
             let problem = problem.because(format!("{cause}; {}", fault.cause));
@@ -162,7 +164,7 @@ impl MonitoredInstance {
 
     /// Creates the base warning for this instance. The constant `fault` is public; everything added
     /// later is visible only to operators.
-    fn warning(&self, fault: &'static str) -> Problem {
+    fn base_warning(&self, fault: &'static str) -> Problem {
         let what = self.display_name() + fault;
         let problem = Problem::warning("check", &what).about(&self.service.id);
         problem.confidential(&what)

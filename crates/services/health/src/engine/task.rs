@@ -72,12 +72,12 @@ impl<P: Probe> CheckTask<P> {
                 // two checks.
                 let checked = Box::pin(self.check(&mut check, &mut trial, policy.timeout)).await;
                 let due = schedule.next_check_at(started, Instant::now(), checked.result.is_ok());
-                check_at = (!check.is_constant()).then_some(due);
+                check_at = (!check.has_constant_result()).then_some(due);
                 outcome = Some(TaskReport::Checked(Box::new(checked)));
             }
             // Test the named ports after the check, but report them before the check's outcome.
             // Otherwise a client that waited for the instance to be healthy could be refused.
-            let refusing = self.ports.test(&mut self.probe).await;
+            let refusing = self.ports.test_pending_ports(&mut self.probe).await;
             let refusing = refusing.map(|ports| TaskReport::Refusing {
                 id: self.id.clone(),
                 generation: self.generation,

@@ -433,7 +433,7 @@ async fn outdated_outcome_is_dropped() {
     let (updates_tx, _updates_rx) = mpsc::channel(16);
     let (calls_tx, _calls_rx) = mpsc::unbounded_channel();
     let mut checker = HealthChecker::new(config(), ManualProbe(calls_tx), outcomes_tx, updates_tx);
-    checker.monitor(http("a"), None);
+    checker.start_monitoring(http("a"), None);
     let outcome = |generation, result| CheckOutcome {
         id: "a".to_owned(),
         generation,
@@ -442,7 +442,7 @@ async fn outdated_outcome_is_dropped() {
         has_fallen_back: false,
     };
     let old = checker.generation;
-    checker.monitor(moved("a", 40000), None);
+    checker.start_monitoring(moved("a", 40000), None);
     assert_eq!(
         checker.handle_outcome(outcome(old, Ok(ProbeSuccess::default()))),
         None
@@ -536,7 +536,7 @@ async fn flapping_instance_is_damped_and_released() {
     let check = engine.status_json();
     assert_eq!(check["status"], "Unhealthy");
     assert_eq!(check["last"]["healthy"], true);
-    assert_eq!(check["damped"]["rule"], DAMPING_RULE);
+    assert_eq!(check["damped"]["rule"], DAMPING_RULE_TEXT);
     assert!(check["damped"]["until"].is_string());
     call.pass();
     let released = loop {

@@ -38,12 +38,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ClaimRank,
-    reservations::{RESERVED_FOR, Reservation, Reservations},
-    strongest,
+    reservations::{RESERVATION_TTL, Reservation, Reservations},
+    strongest_claim,
     waiting_claims::{ClaimWait, WaitingClaims},
     workload_identity::Workload,
 };
-use crate::instance_address::{is_host_only, is_loopback, target};
+use crate::instance_address::{is_host_only, is_loopback, target_from_record};
 
 /// State of a claim of this host. Its serialised form is part of a state file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -217,7 +217,7 @@ impl LocalClaims {
 
     /// Records the workload behind an instance that is going away. Call this before the affected
     /// claims are decided again.
-    pub fn note_end(&mut self, record: &Service, program: Workload<'_>, now: Instant) {
+    pub fn record_instance_end(&mut self, record: &Service, program: Workload<'_>, now: Instant) {
         for (claim, _) in Self::claims_of(record) {
             for identity in program.identities(record, &claim) {
                 self.reservations.note_release(&claim, identity, now);
@@ -228,7 +228,7 @@ impl LocalClaims {
     /// Processes a catalog change, and returns this host's claims that must be decided again.
     /// `is_own` means that this host announces the instance. `has_rival` tells whether the catalog
     /// has a claim that conflicts with a given one.
-    pub fn observe(
+    pub fn observe_catalog_change(
         &mut self,
         change: &Change,
         is_own: bool,
@@ -238,8 +238,8 @@ impl LocalClaims {
         let record = &*change.service;
         let mut due = self.waits.waiting_for(record);
         for claim in &due {
-            self.waits.change(claim, |wait| {
-                wait.follow_holder(claim, change, now.monotonic);
+            self.waits.update_wait(claim, |wait| {
+                wait.apply_holder_change(claim, change, now.monotonic);
             });
         }
         for (claim, claim_state) in Vec::from_iter(self.valid_claims(record)) {
@@ -248,7 +248,7 @@ impl LocalClaims {
                     && self.reservations.reserve(&claim, claim_state, change, now);
                 let is_proven = is_reserved || !is_own && has_served(record);
                 if is_proven && self.local_state(&claim) == Some(LocalClaimState::Untried) {
-                    self.set(&claim, LocalClaimState::Holding);
+                    self.set_claim_state(&claim, LocalClaimState::Holding);
                 }
             }
             if has_rival(&claim) {
@@ -283,7 +283,7 @@ impl LocalClaims {
             .take_while(|(until, _)| *until <= now);
         let due = Vec::from_iter(ended.map(|(_, claim)| claim.clone()));
         for claim in &due {
-            self.waits.change(claim, |wait| wait.until = None);
+            self.waits.update_wait(claim, |wait| wait.until = None);
         }
         due
     }
@@ -299,7 +299,7 @@ impl LocalClaims {
     /// An instance that is older than this agent may have held the port under a previous agent that
     /// left no trace of it. Such an instance does not wait like a new one: it competes with the
     /// current holder by age, if `may_be_junior` returns true for that holder.
-    pub fn decide(
+    pub fn decide_claim(
         &mut self,
         claim: &PortClaim,
         contenders: &[LocalClaimant<'_>],
@@ -313,7 +313,7 @@ impl LocalClaims {
             .get(claim)
             .is_some_and(|entry| entry.is_decided);
         let current = match is_first {
-            true => self.resume(claim, contenders, now),
+            true => self.state_after_restart(claim, contenders, now),
             false => self.local_state(claim).unwrap_or(LocalClaimState::Untried),
         };
         let survey = self.scan_records(claim, contenders, records);
@@ -322,7 +322,7 @@ impl LocalClaims {
 
         // First determine the state that the claim wants, then whether a conflicting claim blocks
         // it.
-        let check = best_check(contenders);
+        let check = best_check_result(contenders);
         let wanted = wanted_state(current, check, &survey, &reserved, &wait, now);
         // If the service holds the port, or did a moment ago, the claim is not new and rule 1 does
         // not apply.
@@ -343,7 +343,9 @@ impl LocalClaims {
         };
 
         match decided {
-            LocalClaimState::Holding => self.reservations.take_over(claim, &reserved.former_claims),
+            LocalClaimState::Holding => self
+                .reservations
+                .transfer_from_former_names(claim, &reserved.former_claims),
             LocalClaimState::Waiting => {
                 let holder = survey.holder.map(|(_, holder)| holder);
                 if holder.is_some() {
@@ -352,11 +354,11 @@ impl LocalClaims {
                     self.reservations.remove(claim);
                 }
                 self.waits
-                    .insert(claim, wait.waiting_for(holder, reserved.conflicting));
+                    .insert(claim, wait.updated_for(holder, reserved.conflicting));
             }
             LocalClaimState::Untried | LocalClaimState::Acting => {}
         }
-        self.set(claim, decided);
+        self.set_claim_state(claim, decided);
         if let Some(entry) = self.entries.get_mut(claim) {
             (entry.is_decided, entry.is_unused) = (true, false);
         }
@@ -366,8 +368,8 @@ impl LocalClaims {
     /// Once a minute, forgets expired reservations, and claims that were missing from `in_use` in
     /// two consecutive sweeps. Waiting for the second sweep keeps a claim's state while its
     /// container is replaced, and while a host shuts down or starts its containers.
-    pub fn sweep(&mut self, in_use: impl FnOnce() -> BTreeSet<PortClaim>, now: Instant) {
-        if now < *self.swept_at.get_or_insert(now) + RESERVED_FOR {
+    pub fn sweep_expired(&mut self, in_use: impl FnOnce() -> BTreeSet<PortClaim>, now: Instant) {
+        if now < *self.swept_at.get_or_insert(now) + RESERVATION_TTL {
             return;
         }
         self.swept_at = Some(now);
@@ -387,7 +389,7 @@ impl LocalClaims {
 
     /// Returns a claim's initial state after the agent starts. The previous agent's record is more
     /// reliable than its state file, but less detailed.
-    fn resume(
+    fn state_after_restart(
         &mut self,
         claim: &PortClaim,
         contenders: &[LocalClaimant<'_>],
@@ -420,7 +422,7 @@ impl LocalClaims {
         if state == LocalClaimState::Waiting {
             // The holder may have gone just now, or its agent may be starting, too.
             let wait = ClaimWait {
-                until: Some(now + RESERVED_FOR),
+                until: Some(now + RESERVATION_TTL),
                 is_holder_lost: true,
                 ..ClaimWait::default()
             };
@@ -446,13 +448,13 @@ impl LocalClaims {
             for (other, claim_state) in self.valid_claims(record) {
                 let holding = (claim_state != ClaimState::Waiting).then_some((claim_state, record));
                 if other == *claim {
-                    survey.sibling = strongest(survey.sibling.into_iter().chain(holding));
+                    survey.sibling = strongest_claim(survey.sibling.into_iter().chain(holding));
                     if holding.is_some() && !is_own && has_served(record) {
                         survey.proven = survey.proven.into_iter().chain([claim_state]).min();
                     }
                 } else if !is_own && other.conflicts_with(claim) {
                     survey.has_conflict = true;
-                    survey.holder = strongest(survey.holder.into_iter().chain(holding));
+                    survey.holder = strongest_claim(survey.holder.into_iter().chain(holding));
                 }
             }
         }
@@ -490,7 +492,7 @@ impl LocalClaims {
         let is_loopback_shared = self.host.address.as_ref().is_some_and(is_loopback);
         let target = port
             .protocol()
-            .and_then(|protocol| target(record, port, protocol).ok());
+            .and_then(|protocol| target_from_record(record, port, protocol).ok());
         port.access == PortAccess::Local
             || target
                 .is_some_and(|target| is_host_only(port, target, &self.host, is_loopback_shared))
@@ -508,7 +510,7 @@ impl LocalClaims {
         identities.any(|identity| self.reservations.was_released(claim, identity, now))
     }
 
-    fn set(&mut self, claim: &PortClaim, state: LocalClaimState) {
+    fn set_claim_state(&mut self, claim: &PortClaim, state: LocalClaimState) {
         match state {
             LocalClaimState::Untried => self.untried.insert(claim.clone()),
             _ => self.untried.remove(claim),
@@ -572,7 +574,7 @@ impl ClaimScan<'_> {
 /// Returns the claim of a port, if it can receive traffic.
 fn claim_of<'a>(record: &Service, port: &'a Port) -> Option<(PortClaim, &'a Port)> {
     let claim = PortClaim::from_port(record, port)?;
-    target(record, port, claim.protocol).ok()?;
+    target_from_record(record, port, claim.protocol).ok()?;
     Some((claim, port))
 }
 
@@ -588,7 +590,7 @@ impl ClaimWait {
 
     /// Applies rule 6 to a change of the holder's record. Needed because the holder's tombstone
     /// reserves no port that it has already lost.
-    fn follow_holder(&mut self, claim: &PortClaim, change: &Change, now: Instant) {
+    fn apply_holder_change(&mut self, claim: &PortClaim, change: &Change, now: Instant) {
         let record = &*change.service;
         let claims = Vec::from_iter(LocalClaims::claims_of(record).map(|(claim, _)| claim));
         let has_port = claims.iter().any(|other| other.has_same_port(claim));
@@ -596,7 +598,7 @@ impl ClaimWait {
         let has_lapsed = self.has_holder_served && is_other_service && !has_port;
         self.is_holder_portless = has_lapsed && claims.is_empty() && !record.is_tombstone();
         if has_lapsed && change.previous != Status::Draining {
-            self.until = Some(now + RESERVED_FOR);
+            self.until = Some(now + RESERVATION_TTL);
         }
     }
 
@@ -610,7 +612,7 @@ impl ClaimWait {
 
     /// Returns the updated wait: for `holder` if there is one, else for `reservation`, else
     /// unchanged.
-    fn waiting_for(self, holder: Option<&Service>, reservation: Option<Reservation>) -> Self {
+    fn updated_for(self, holder: Option<&Service>, reservation: Option<Reservation>) -> Self {
         match (holder, reservation) {
             (Some(holder), _) => Self {
                 holder: Some((holder.hostname.clone(), holder.id.clone())),
@@ -632,7 +634,7 @@ impl ClaimWait {
     }
 }
 
-fn best_check(contenders: &[LocalClaimant<'_>]) -> ClaimCheckResult {
+fn best_check_result(contenders: &[LocalClaimant<'_>]) -> ClaimCheckResult {
     let results = contenders.iter().map(|own| own.check);
     results.min().unwrap_or(ClaimCheckResult::Pending)
 }

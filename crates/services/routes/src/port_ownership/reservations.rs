@@ -11,7 +11,7 @@ use super::workload_identity::WorkloadIdentity;
 
 /// Time for which a service without an instance keeps its ports: enough to replace a container or
 /// to restart an agent.
-pub const RESERVED_FOR: Duration = Duration::from_secs(60);
+pub const RESERVATION_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of reservations. Beyond this, freed ports are not reserved.
 const RESERVATIONS_MAX: usize = 1 << 17;
 
@@ -66,12 +66,12 @@ impl Reservations {
             Status::Unknown if !change.derived => now.wall.since(change.service.updated),
             _ => Duration::ZERO,
         };
-        if passed >= RESERVED_FOR || self.by_claim.len() >= RESERVATIONS_MAX {
+        if passed >= RESERVATION_TTL || self.by_claim.len() >= RESERVATIONS_MAX {
             return false;
         }
         let reservation = Reservation {
             claim_state,
-            until: now.monotonic + (RESERVED_FOR - passed),
+            until: now.monotonic + (RESERVATION_TTL - passed),
             is_holder_lost: change.derived,
             is_named_after_image: change.service.name == change.service.image,
         };
@@ -93,7 +93,7 @@ impl Reservations {
         let current = of_port.filter(move |(_, reservation)| reservation.until > now);
         current.filter(
             |(other, reservation)| match reservation.is_named_after_image {
-                true => repository(&other.service) != repository(&claim.service),
+                true => image_repository(&other.service) != image_repository(&claim.service),
                 false => other.service != claim.service,
             },
         )
@@ -102,7 +102,11 @@ impl Reservations {
     /// Transfers the reservations of a renamed service's former names to its new one. They keep
     /// blocking this host's waiting claims, which may be decided before the service's record shows
     /// that it holds the port.
-    pub(super) fn take_over(&mut self, claim: &PortClaim, former_claims: &[PortClaim]) {
+    pub(super) fn transfer_from_former_names(
+        &mut self,
+        claim: &PortClaim,
+        former_claims: &[PortClaim],
+    ) {
         for former in former_claims {
             if let Some(mut reservation) = self.by_claim.remove(former) {
                 reservation.is_named_after_image = false;
@@ -124,7 +128,7 @@ impl Reservations {
     ) {
         if self.ended.len() < RESERVATIONS_MAX {
             self.ended
-                .insert((claim.clone(), identity), now + RESERVED_FOR);
+                .insert((claim.clone(), identity), now + RESERVATION_TTL);
         }
     }
 
@@ -147,7 +151,7 @@ impl Reservations {
 }
 
 /// Returns an image reference without its tag and digest.
-fn repository(image: &str) -> &str {
+fn image_repository(image: &str) -> &str {
     let name = image.split_once('@').map_or(image, |(name, _)| name);
     // A colon before the last slash belongs to the port of a registry.
     let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));

@@ -68,7 +68,7 @@ impl WaitingClaims {
         Some(wait)
     }
 
-    pub(super) fn change(&mut self, claim: &PortClaim, change: impl FnOnce(&mut ClaimWait)) {
+    pub(super) fn update_wait(&mut self, claim: &PortClaim, change: impl FnOnce(&mut ClaimWait)) {
         if let Some(mut wait) = self.remove(claim) {
             change(&mut wait);
             self.insert(claim, wait);

@@ -1,6 +1,6 @@
 //! Routes of services with `Sticky`, `SidecarBackup` or `OnUnhealthy`.
 
-use catalog::{LocalityPolicy, Sticky, Tags};
+use catalog::{LocalityPolicy, StickyMode, Tags};
 
 use super::*;
 
@@ -65,8 +65,8 @@ fn oldest_backup_serves_only_without_a_healthy_primary() {
 #[test]
 fn oldest_instance_with_the_label_decides_and_only_the_cookie_keeps_a_draining_one() {
     for (older, newer, draining) in [
-        (Sticky::OwnCookie, Sticky::Client, 1),
-        (Sticky::Client, Sticky::OwnCookie, 0),
+        (StickyMode::OwnCookie, StickyMode::Client, 1),
+        (StickyMode::Client, StickyMode::OwnCookie, 0),
     ] {
         let services = [
             with_status(Status::Draining, labelled("plain", 1, |_| {})),
@@ -76,7 +76,7 @@ fn oldest_instance_with_the_label_decides_and_only_the_cookie_keeps_a_draining_o
         let route = &routes_here(&services, &LocalHost::default()).by_port[&9000];
         assert_eq!(route.balancing.as_ref().unwrap().sticky, Some(older));
         assert_eq!(
-            (route.draining().len(), route.endpoints.len()),
+            (route.draining_endpoints().len(), route.endpoints.len()),
             (draining, 2)
         );
     }
@@ -86,7 +86,7 @@ fn oldest_instance_with_the_label_decides_and_only_the_cookie_keeps_a_draining_o
 fn hash_ignores_locality_and_leaves_haproxy_only_where_a_built_in_proxy_runs() {
     let near = ["here", "there"].map(|id| Service {
         locality: Some(LocalityPolicy::Host),
-        ..labelled(id, 1, |traits| traits.set_sticky(&Sticky::Client))
+        ..labelled(id, 1, |traits| traits.set_sticky(&StickyMode::Client))
     });
     for has_other_proxy in [false, true] {
         let route = &routes_here(

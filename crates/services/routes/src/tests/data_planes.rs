@@ -50,7 +50,7 @@ fn tcp_port_is_vacant_while_it_is_claimed_but_not_served() {
         (with_status(Status::Tombstone, db), false),
     ] {
         announce(&mut state, record);
-        let routes = router.follow(state.snapshot());
+        let routes = router.apply_snapshot(state.snapshot());
         assert_eq!(routes.vacant.contains_key(&(Protocol::Tcp, 80)), is_vacant);
     }
 }

@@ -128,7 +128,7 @@ impl Agent {
     fn decide_for(&mut self, own: LocalClaimant<'_>, records: &[&Service]) -> LocalClaimState {
         let (claim, now) = (claim(own.service), self.now());
         self.local_claims
-            .decide(&claim, &[own], records, |_| true, now);
+            .decide_claim(&claim, &[own], records, |_| true, now);
         self.local_claims.local_state(&claim).unwrap()
     }
 
@@ -144,13 +144,13 @@ impl Agent {
         };
         let is_own = change.service.hostname == "here";
         self.local_claims
-            .observe(change, is_own, |_| has_rival, now)
+            .observe_catalog_change(change, is_own, |_| has_rival, now)
     }
 
     fn sweep(&mut self, in_use: &[Service]) {
         let now = self.now();
         self.local_claims
-            .sweep(|| in_use.iter().map(claim).collect(), now);
+            .sweep_expired(|| in_use.iter().map(claim).collect(), now);
     }
 
     /// Returns the second at which the next wait ends.

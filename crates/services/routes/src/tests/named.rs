@@ -116,9 +116,9 @@ fn second_database_gets_no_clients_unless_its_owner_insists() {
     let [mut first, mut second] = ["there", "here"].map(|host| member(host, "shop/db"));
     second.created = seconds(2);
     let mut accepted = second.clone();
-    first.traits.set_data();
-    second.traits.set_data();
-    accepted.traits.set_accepted_copy();
+    first.traits.set_has_data();
+    second.traits.set_has_data();
+    accepted.traits.set_accepted_data_copy();
     assert_eq!(
         hosts(&routes_here(&[first.clone(), accepted]), "shop/db"),
         ["here", "there"]
@@ -143,7 +143,9 @@ fn with_home(host: &str) -> LocalHost {
         members: 2,
     };
     let mut homes = Homes::default();
-    homes.decide("shop/db", Some(host), occasion).unwrap();
+    homes
+        .record_decision("shop/db", Some(host), occasion)
+        .unwrap();
     LocalHost {
         homes: Arc::new(homes),
         tunnel_keys: vec![TunnelKey([1; 32])],
@@ -155,8 +157,8 @@ fn with_home(host: &str) -> LocalHost {
 fn recorded_home_outranks_age_and_holds_without_an_instance() {
     let [mut older, mut newer] = ["here", "there"].map(|host| member(host, "shop/db"));
     newer.created = seconds(2);
-    older.traits.set_data();
-    newer.traits.set_data();
+    older.traits.set_has_data();
+    newer.traits.set_has_data();
     let mut state = state("here", [&older, &newer]);
     let there = TunnelHost {
         address: ([10, 0, 0, 2], 7946).into(),
@@ -178,7 +180,7 @@ fn recorded_home_outranks_age_and_holds_without_an_instance() {
             .homes
             .contains(&route.home_token(&route.endpoints[0]).unwrap())
     );
-    let problem = moved.excluded[0].problem();
+    let problem = moved.excluded[0].to_problem();
     assert_eq!(
         (&*problem.part, problem.severity),
         ("data", Severity::Failed)
@@ -194,7 +196,7 @@ fn recorded_home_outranks_age_and_holds_without_an_instance() {
 #[test]
 fn port_is_served_once_a_healthy_instance_has_opened_it() {
     let mut refusing = member("here", "shop/db");
-    refusing.traits.set_refusing(&[80, PORT.1]);
+    refusing.traits.set_refusing_ports(&[80, PORT.1]);
     for (status, is_served) in [(Status::Unhealthy, false), (Status::Alive, true)] {
         let routes = routes_here(&[
             refusing.clone(),
@@ -213,7 +215,7 @@ fn fallback_gets_calls_while_no_instance_is_healthy() {
     };
     let other = |status, mark| marked("there", status, mark);
     let mut refusing = other(Status::Unknown, Tags::set_fallback);
-    refusing.traits.set_refusing(&[PORT.1]);
+    refusing.traits.set_refusing_ports(&[PORT.1]);
     for (other, expected) in [
         (
             other(Status::Unknown, Tags::set_fallback),

@@ -45,7 +45,9 @@ impl Cluster {
 
     fn routes_at(&mut self, second: u64) -> Routes {
         let now = self.start + Duration::from_secs(second);
-        self.router.follow_at(self.state.snapshot(), now).clone()
+        self.router
+            .apply_snapshot_at(self.state.snapshot(), now)
+            .clone()
     }
 
     /// Returns the percentage of the requests that the hosts with this prefix get.

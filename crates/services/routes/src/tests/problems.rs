@@ -43,7 +43,7 @@ fn problem_names_the_instance_the_cause_and_the_remedy() {
         (NoKey, "gossip key", "start all agents", JOIN_TOKEN),
         (NoTunnel, "accepts none", "key on alpha", ""),
     ] {
-        let exclusion = Exclusion {
+        let exclusion = RouteExclusion {
             service_port: 53,
             protocol: Protocol::Udp,
             service: "web".into(),
@@ -51,7 +51,7 @@ fn problem_names_the_instance_the_cause_and_the_remedy() {
             id: "c0ffee".into(),
             reason,
         };
-        let problem = exclusion.problem();
+        let problem = exclusion.to_problem();
         assert!(problem.what.ends_with("web c0ffee at alpha, udp port 53"));
         assert!(problem.cause.contains(cause), "{problem:?}");
         assert!(problem.remedy.contains(remedy), "{problem:?}");

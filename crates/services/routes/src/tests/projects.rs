@@ -8,7 +8,7 @@ use super::*;
 fn database(name: &str, services: &str) -> Service {
     let mut service = instance("there", "a", name, 1, &[]);
     service.traits.set_project(services);
-    service.traits.set_data();
+    service.traits.set_has_data();
     service
 }
 
@@ -17,7 +17,7 @@ fn problems(local: &LocalProjects, services: &[Service]) -> Vec<Problem> {
         projects: local.clone(),
         ..LocalHost::default()
     };
-    project_problems::problems(&host, &routes(services).named, &snapshot(services))
+    project_problems::local_project_problems(&host, &routes(services).named, &snapshot(services))
 }
 
 #[test]
@@ -66,10 +66,14 @@ fn called_service_without_a_record_names_its_departed_home() {
         members: 2,
     };
     Arc::make_mut(&mut host.homes)
-        .decide("shop/db", Some("gone"), occasion)
+        .record_decision("shop/db", Some("gone"), occasion)
         .unwrap();
     let found = |host: &LocalHost, services: &[Service]| {
-        missing_services::problems(host, &routes(services).named, &snapshot(services))
+        missing_services::missing_service_problems(
+            host,
+            &routes(services).named,
+            &snapshot(services),
+        )
     };
     assert_eq!(found(&host, &[]), [], "nothing calls it here");
     host.projects.stand_ins.insert("shop/db".into());

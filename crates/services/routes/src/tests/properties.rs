@@ -79,12 +79,12 @@ proptest! {
             for (number, mut service) in services.by_ref().take(step) {
                 // Each record is newer than the one that it replaces.
                 service.updated = seconds(900 + number as i128);
-                state.apply(service, Author::Own, now).unwrap();
+                state.apply(service, RecordAuthor::Own, now).unwrap();
             }
-            prop_assert_eq!(router.follow(state.snapshot()), &Routes::from_snapshot(state.snapshot()));
+            prop_assert_eq!(router.apply_snapshot(state.snapshot()), &Routes::from_snapshot(state.snapshot()));
         }
         let empty = Snapshot::empty("here", "test");
-        prop_assert_eq!(router.follow(&empty), &Routes::default());
+        prop_assert_eq!(router.apply_snapshot(&empty), &Routes::default());
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Routes while the host `away` is silent.
 
-use catalog::{ExpiryPolicy, SILENCE_GRACE, Sticky, Tags, TunnelHost, TunnelKey};
+use catalog::{ExpiryPolicy, SILENCE_GRACE, StickyMode, Tags, TunnelHost, TunnelKey};
 
 use super::*;
 
@@ -38,7 +38,7 @@ impl Outage {
             ..LocalHost::default()
         };
         let before = derive(&mut router, &state, &host);
-        state.begin_silence("away", address, now());
+        state.mark_host_silent("away", address, now());
         state.member_down("away", now());
         Self {
             state,
@@ -48,7 +48,7 @@ impl Outage {
     }
 
     fn routes(&mut self) -> &Routes {
-        self.router.follow(self.state.snapshot())
+        self.router.apply_snapshot(self.state.snapshot())
     }
 
     /// Hosts of the endpoints and of the silent instances, and whether the connections to `away`
@@ -71,8 +71,8 @@ fn silent_instance_stays_only_where_no_other_serves_as_well() {
         (plain.clone(), "here", false),
         (with_status(Status::Unhealthy, plain), "away", true),
         (on("here", Tags::set_backup), "away", true),
-        (sticky(Sticky::OwnCookie), "here", true),
-        (sticky(Sticky::Client), "here", true),
+        (sticky(StickyMode::OwnCookie), "here", true),
+        (sticky(StickyMode::Client), "here", true),
     ] {
         let mut outage = Outage::of(&[on("away", Tags::set_closes_connections), other]);
         let kept = Vec::from_iter(is_kept.then_some("away"));
@@ -90,7 +90,7 @@ fn silent_instance_stays_only_where_no_other_serves_as_well() {
 fn time_a_failed_check_and_a_promotion_end_the_wait() {
     let ends: [fn(&mut CatalogState); 4] = [
         end_stage,
-        |state| state.end_silence("away"),
+        |state| state.unmark_host_silent("away"),
         |state| announce(state, with_status(Status::Unhealthy, on("away", |_| ()))),
         |state| announce(state, on("here", |_| ())),
     ];

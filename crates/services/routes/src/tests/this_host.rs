@@ -36,7 +36,7 @@ fn port_is_steered_while_the_host_allows_it() {
             ..LocalHost::default()
         };
         let routes = derive(&mut router, &state, &host);
-        let preferred = routes.by_port[&80].placement.preferred();
+        let preferred = routes.by_port[&80].placement.preferred_interception();
         assert_eq!(preferred == Some(Intake::Steered), can_steer);
     }
 }
@@ -64,7 +64,11 @@ fn number_is_left_free_only_for_an_instance_that_serves_the_port_at_it() {
     ] {
         let routes = derive(&mut Router::default(), &state("here", [&service]), &host);
         let placement = routes.by_port[&80].placement;
-        assert_eq!(placement.fallback(), Some(expected), "{service:?}");
+        assert_eq!(
+            placement.fallback_interception(),
+            Some(expected),
+            "{service:?}"
+        );
     }
 }
 

@@ -106,7 +106,7 @@ fn on_loopback(host: &str) -> Service {
 
 #[test]
 fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
-    use catalog::{LocalityPolicy, Sticky};
+    use catalog::{LocalityPolicy, StickyMode};
     let own = |change: fn(&mut Service)| {
         let mut own = on_loopback("here");
         change(&mut own);
@@ -134,7 +134,7 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
             &["there"],
             0,
         ),
-        (own(|own| own.traits.set_used_anywhere()), &there, both, 0),
+        (own(|own| own.traits.set_any_locality()), &there, both, 0),
         (
             own(|own| own.locality = Some(LocalityPolicy::Zone)),
             &there,
@@ -142,7 +142,7 @@ fn host_uses_its_own_instance_on_loopback_unless_a_label_says_otherwise() {
             0,
         ),
         (
-            own(|own| own.traits.set_sticky(&Sticky::Client)),
+            own(|own| own.traits.set_sticky(&StickyMode::Client)),
             &there,
             both,
             0,
@@ -254,11 +254,11 @@ fn destination_tells_the_instance_from_its_tunnel() {
     let routes = derive(&mut Router::default(), &state, &host(true, false));
     let [near, far] = [0, 1].map(|at| routes.by_port[&9500].endpoints[at].destination());
     assert_eq!(
-        [near.instance(), far.instance()],
+        [near.instance_address(), far.instance_address()],
         [CONTAINER.parse().unwrap(); 2]
     );
     assert_eq!(
-        [near.via(), far.via()],
+        [near.tunnel_address(), far.tunnel_address()],
         [None, "10.0.0.2:7946".parse().ok()]
     );
 }

@@ -67,7 +67,7 @@ fn excluded_instance_is_a_problem_until_it_is_routed() {
     for (real_port, is_problem) in [(0, true), (8080, false)] {
         announce(&mut state, instance("a", ID, "web", 1, &[(80, real_port)]));
         deriver.derive(state.snapshot(), &LocalHost::default());
-        let problems = problem::current();
+        let problems = problem::current_problems();
         assert_eq!(
             problems.iter().any(|problem| problem.subject == ID),
             is_problem

@@ -18,10 +18,10 @@ fn elsewhere() -> Option<ClientAddresses> {
     client("10.0.0.2:50000", "10.0.0.1:7777")
 }
 
-fn access(token: Option<&str>, token_reads: bool) -> Access {
+fn access(token: Option<&str>, token_reads: bool) -> AccessPolicy {
     let tokens_rx = token.map(|token| watch::channel(Arc::new(Tokens::single(token).unwrap())).1);
     let names = ["localhost", "web-01", "web-01.local", "*.example.com"];
-    Access::new(tokens_rx, token_reads, names.map(str::to_owned).to_vec())
+    AccessPolicy::new(tokens_rx, token_reads, names.map(str::to_owned).to_vec())
 }
 
 const BEARER: (&str, &str) = ("authorization", "Bearer 0123456789abcdef0123");
@@ -74,7 +74,7 @@ fn changes_require_a_local_client_or_a_token() {
 #[test]
 fn no_token_is_accepted_before_the_first_is_loaded() {
     let (tokens_tx, tokens_rx) = watch::channel(Arc::new(Tokens::default()));
-    let access = Access::new(Some(tokens_rx), false, vec![]);
+    let access = AccessPolicy::new(Some(tokens_rx), false, vec![]);
     let drain = || access.authorize(elsewhere(), &head("POST", DRAIN, &[BEARER]));
     assert_eq!(drain(), Err(AccessError::WrongToken));
     tokens_tx.send_replace(Arc::new(Tokens::single(TOKEN).unwrap()));
@@ -174,7 +174,7 @@ fn rejections_name_the_remedy() {
     use AccessError::{Misdirected, NoToken, NotLocal, WrongToken};
     let access = access(Some(TOKEN), false);
     let check = |refusal, fragments: &[&str]| {
-        let message = access.explain(&refusal, elsewhere());
+        let message = access.rejection_message(&refusal, elsewhere());
         let has_all = fragments.iter().all(|fragment| message.contains(fragment));
         assert!(has_all && !message.contains("0123"), "{message}");
     };
@@ -201,7 +201,7 @@ fn command_with(path: &str, header: &str) -> Parts {
 
 #[test]
 fn forwarded_request_needs_a_token_for_homes_and_locks_only() {
-    let access = Access::new(None, false, Vec::new());
+    let access = AccessPolicy::new(None, false, Vec::new());
     let outcome = |path, header| access.authorize(THIS_HOST, &command_with(path, header));
     for header in ["Forwarded", "X-Forwarded-For"] {
         for path in [
@@ -219,9 +219,9 @@ fn forwarded_request_needs_a_token_for_homes_and_locks_only() {
 
 #[test]
 fn forwarded_request_that_counts_as_local_is_a_problem_for_a_while() {
-    let (access, start) = (Access::new(None, false, Vec::new()), Instant::now());
+    let (access, start) = (AccessPolicy::new(None, false, Vec::new()), Instant::now());
     let has_problem_after = |client, header, now| {
-        access.note_forwarding(client, &command_with("/", header).headers, now);
+        access.warn_if_forwarded(client, &command_with("/", header).headers, now);
         sys::lock(&access.forwarded).is_some()
     };
     assert!(!has_problem_after(None, "Forwarded", start));

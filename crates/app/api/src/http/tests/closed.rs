@@ -12,7 +12,7 @@ const OVERVIEW: &str = "/api/v2/overview";
 fn host(token: Option<&str>, is_closed: bool) -> (Arc<RequestHandler>, Agent) {
     let (mut api, agent) = api(empty());
     let tokens_rx = token.map(|token| watch::channel(Arc::new(Tokens::single(token).unwrap())).1);
-    let access = Access::new(tokens_rx, false, vec!["web-01".to_owned()]);
+    let access = AccessPolicy::new(tokens_rx, false, vec!["web-01".to_owned()]);
     api.access = Arc::new(access.with_closed_to_public(is_closed));
     let handler = RequestHandler::new(api, WATCHERS, CancellationToken::new());
     (Arc::new(handler), agent)

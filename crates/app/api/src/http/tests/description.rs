@@ -10,11 +10,11 @@ use super::{v2::cluster, *};
 use crate::http::{
     commands::{ApiVersion, DrainCommand},
     router::{ApiEndpoint, Command, RouteError, resolve},
-    v2::{OPENAPI, V2Endpoint},
+    v2::{OPENAPI_JSON, V2Endpoint},
 };
 
 static DESCRIPTION: LazyLock<Value> =
-    LazyLock::new(|| serde_json::from_str(OPENAPI.text()).unwrap());
+    LazyLock::new(|| serde_json::from_str(OPENAPI_JSON.text()).unwrap());
 
 /// Defines the path of every target, and the list of all paths. A new target does not compile
 /// without a path, and the test fails if the description lacks it.

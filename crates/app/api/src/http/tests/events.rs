@@ -99,11 +99,14 @@ async fn client_behind_the_log_receives_a_reset() {
     let (handler, agent) = handler(empty());
     let mut slow = subscribe(&handler, "changes").await;
     let mut quick = subscribe(&handler, "changes").await;
-    for _ in 0..=CHANGES_MAX {
+    for _ in 0..=RETAINED_CHANGES_MAX {
         agent.announce(Status::Alive);
         assert!(quick.part().await.contains("event: change"));
     }
-    let (reset, last) = (slow.expect("reset").await, agent.id(CHANGES_MAX + 1));
+    let (reset, last) = (
+        slow.expect("reset").await,
+        agent.id(RETAINED_CHANGES_MAX + 1),
+    );
     assert_eq!((&reset.id, &reset.data["last"]), (&last, &json!(last)));
     assert!(slow.is_silent());
     for unknown in ["62fb1a04d8f2e-17", "nonsense", &agent.id(0)] {

@@ -78,7 +78,7 @@ impl<'a> Names<'a> {
 #[test]
 fn released_paths_parameters_and_keys_exist() {
     let ours = Names::of(&serde_json::from_str(include_str!("../v2/openapi.json")).unwrap());
-    for (release, text) in sys::release_fixtures::files("openapi.json") {
+    for (release, text) in sys::release_fixtures::fixture_files("openapi.json") {
         let theirs = Names::of(&serde_json::from_str(&text).unwrap());
         let sample = "get /api/v2/hosts 200 application/json hosts kind: \"go-sidecar\"";
         assert!(theirs.contains(sample), "{theirs:#?}");

@@ -14,7 +14,7 @@ async fn watch_sends_a_document_at_once_and_after_each_change() {
         assert_eq!(state.part().await, recorded_body(file));
         assert_eq!(
             by_name.part().await,
-            json::encode_by_name(&agent.snapshot())
+            json::encode_services_by_name(&agent.snapshot())
         );
         // A refresh without a change.
         agent.publish(|snapshot| snapshot.cluster_name = "refreshed".into());
@@ -105,7 +105,10 @@ async fn each_document_is_a_chunk_and_shutdown_ends_the_response() {
     assert!(head.iter().any(|line| line == "Transfer-Encoding: chunked"));
     assert_eq!(comparable(head), comparable(recorded.lines()));
     let first = chunk(&mut stream).await.unwrap();
-    assert_eq!(first, json::encode_by_name(&server.agent.snapshot()));
+    assert_eq!(
+        first,
+        json::encode_services_by_name(&server.agent.snapshot())
+    );
     server.agent.publish_change("lab");
     assert_eq!(chunk(&mut stream).await, Some(first));
     server.stop.cancel();

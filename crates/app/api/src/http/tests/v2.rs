@@ -6,7 +6,7 @@ use catalog::{DepartedHost, Departure};
 use cluster_state::member_meta;
 use flate2::read::GzDecoder;
 use memberlist::{NodeState, Versions};
-use routes::{Exclusion, ExclusionReason};
+use routes::{ExclusionReason, RouteExclusion};
 
 use super::*;
 
@@ -17,7 +17,7 @@ pub(super) fn member(name: &str, last: u8, state: NodeState, meta: &str) -> Memb
         meta: meta.as_bytes().to_vec().into(),
         incarnation: 1,
         state,
-        versions: Versions::OURS,
+        versions: Versions::SUPPORTED,
         silent_since: None,
     }
 }
@@ -44,7 +44,7 @@ pub(super) fn cluster() -> CatalogState {
         ("partner", Status::Alive),
     ] {
         let record = instance(host, "0f", status, 1);
-        state.apply(record, Author::Peer, at(2)).unwrap();
+        state.apply(record, RecordAuthor::Peer, at(2)).unwrap();
     }
     let dead = DepartedHost {
         name: "web-03".to_owned(),
@@ -169,7 +169,7 @@ async fn routes_include_exclusions_with_their_reasons() {
         Routes::from_snapshot(&merged(vec![instance("web-01", "a", Status::Alive, 1)]));
     // A route without an endpoint is not listed.
     routes.by_port.insert(8081, Arc::default());
-    let excluded = |reason| Exclusion {
+    let excluded = |reason| RouteExclusion {
         protocol: catalog::Protocol::Tcp,
         service_port: 8080,
         service: "late".into(),
@@ -288,7 +288,7 @@ async fn unchanged_documents_are_answered_with_304() {
         // A refresh: a new timestamp, and therefore a different document.
         let mut record = instance("web-01", "0f", Status::Alive, 1);
         record.updated = at(9).wall;
-        state.apply(record, Author::Own, at(9)).unwrap();
+        state.apply(record, RecordAuthor::Own, at(9)).unwrap();
         agent.publish(|snapshot| *snapshot = state.snapshot().clone());
         assert_eq!(conditional(tag).await.status, after_refresh, "{path}");
     }

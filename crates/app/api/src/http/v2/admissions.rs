@@ -15,8 +15,8 @@ use crate::{
 
 /// Returns a response with empty lists, which only says why this host lacks its cluster's keys, if
 /// it does.
-pub(super) fn without_lists(api: &Api) -> Admissions {
-    let exclusion = match api.commands() {
+pub(super) fn admissions_without_lists(api: &Api) -> Admissions {
+    let exclusion = match api.member_commands() {
         Ok(member) => {
             let keys = member.keys.as_ref();
             keys.and_then(|keys| Some(keys.require_membership().err()?.to_string()))
@@ -30,8 +30,12 @@ pub(super) fn without_lists(api: &Api) -> Admissions {
 }
 
 pub(super) fn build(api: &Api) -> Admissions {
-    let Some(keys) = api.commands().ok().and_then(|member| member.keys.as_ref()) else {
-        return without_lists(api);
+    let Some(keys) = api
+        .member_commands()
+        .ok()
+        .and_then(|member| member.keys.as_ref())
+    else {
+        return admissions_without_lists(api);
     };
     let trust = keys.trust();
     let expulsions = trust.roster.expulsions.values().map(|expulsion| Expulsion {
@@ -45,10 +49,15 @@ pub(super) fn build(api: &Api) -> Admissions {
         at: expulsion.made.at,
     });
     let mut admissions = Admissions {
-        invitations: trust.roster.invitations.values().map(invitation).collect(),
+        invitations: trust
+            .roster
+            .invitations
+            .values()
+            .map(to_api_invitation)
+            .collect(),
         expulsions: expulsions.collect(),
-        guests: trust.roster.guests.iter().map(guest).collect(),
-        ..without_lists(api)
+        guests: trust.roster.guests.iter().map(to_api_guest).collect(),
+        ..admissions_without_lists(api)
     };
     admissions
         .invitations
@@ -58,7 +67,7 @@ pub(super) fn build(api: &Api) -> Admissions {
     admissions
 }
 
-pub(in crate::http) fn guest((fingerprint, guest): (&Fingerprint, &roster::Guest)) -> Guest {
+pub(in crate::http) fn to_api_guest((fingerprint, guest): (&Fingerprint, &roster::Guest)) -> Guest {
     let state = match &guest.ended {
         Some(_) => GuestState::Expelled,
         None if guest.is_valid(SystemTime::now().into()) => GuestState::Valid,
@@ -77,7 +86,7 @@ pub(in crate::http) fn guest((fingerprint, guest): (&Fingerprint, &roster::Guest
     }
 }
 
-pub(in crate::http) fn invitation(invitation: &roster::Invitation) -> Invitation {
+pub(in crate::http) fn to_api_invitation(invitation: &roster::Invitation) -> Invitation {
     let state = match invitation.state(SystemTime::now().into()) {
         roster::InvitationState::Open => InvitationState::Open,
         roster::InvitationState::UsedUp => InvitationState::Used,
@@ -101,7 +110,7 @@ pub(in crate::http) fn invitation(invitation: &roster::Invitation) -> Invitation
 }
 
 /// Returns the invitations, admissions and expulsions since `since` as history events.
-pub(super) fn events(admissions: &Admissions, since: Timestamp) -> Vec<Event> {
+pub(super) fn history_events(admissions: &Admissions, since: Timestamp) -> Vec<Event> {
     let mut events = Vec::new();
     let mut add = |at, host: &str, action, by: &str, fingerprints: &[String]| {
         let incident = Incident::Roster {

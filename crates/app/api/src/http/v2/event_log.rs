@@ -1,7 +1,7 @@
 //! Event log for the clients of `/api/v2/events`, with one [`Journal`] per topic.
 //!
-//! The journal of instance changes keeps [`CHANGES_MAX`] events. The other topics describe a
-//! current state, so their journals keep only the newest event. Each client has one cursor per
+//! The journal of instance changes keeps [`RETAINED_CHANGES_MAX`] events. The other topics describe
+//! a current state, so their journals keep only the newest event. Each client has one cursor per
 //! topic, so it may read at any speed.
 //!
 //! The changes are copied from the catalog writer's own journal, which holds unencoded records for
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Maximum number of changes that are kept.
-pub const CHANGES_MAX: usize = 4096;
+pub const RETAINED_CHANGES_MAX: usize = 4096;
 /// Maximum number of changes that a client takes from the journal at a time.
 const BATCH_CHANGES_MAX: usize = 16;
 /// After waking clients, the log sleeps this long for each of them. Waking a client and writing to
@@ -43,7 +43,7 @@ const WAKEUP_DELAY_PER_CLIENT: Duration = Duration::from_micros(20);
 const WAKEUP_DELAY_MIN: Duration = Duration::from_millis(1);
 /// Clients are woken in this many groups, one after the other, so that other tasks need not wait
 /// for all clients.
-const CLIENT_GROUPS: usize = 16;
+const WAKEUP_GROUP_COUNT: usize = 16;
 
 /// A category of events. Clients receive them in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,8 +56,8 @@ pub(super) enum Topic {
     Heartbeat,
 }
 
-const TOPICS: usize = Topic::Heartbeat as usize + 1;
-const CHANGES: usize = Topic::Changes as usize;
+const TOPIC_COUNT: usize = Topic::Heartbeat as usize + 1;
+const CHANGES_TOPIC_INDEX: usize = Topic::Changes as usize;
 
 /// The latest changes, and the newest event of each other topic.
 #[derive(Debug)]
@@ -68,13 +68,13 @@ pub struct EventLog {
     pub(in crate::http) epoch: String,
     /// One journal per topic. Clients do not wait on this channel, as it would wake all of them at
     /// once.
-    journals_tx: watch::Sender<[Journal<Bytes>; TOPICS]>,
+    journals_tx: watch::Sender<[Journal<Bytes>; TOPIC_COUNT]>,
     /// One channel per group of clients.
-    wakeups_tx: [watch::Sender<()>; CLIENT_GROUPS],
+    wakeups_tx: [watch::Sender<()>; WAKEUP_GROUP_COUNT],
     /// Number of clients that have connected since the start.
     pub(super) clients_tx: watch::Sender<usize>,
     /// One reference count per topic: each subscribed client holds a clone.
-    subscriptions: [Arc<()>; TOPICS],
+    subscriptions: [Arc<()>; TOPIC_COUNT],
 }
 
 /// A subscriber of the event log. It takes further events only when its connection can accept them.
@@ -92,7 +92,13 @@ impl EventLog {
     /// An empty log for an agent that starts now.
     pub fn starting_now() -> Self {
         let started = Timestamp::from(SystemTime::now());
-        let journal = |topic| Journal::new(if topic == CHANGES { CHANGES_MAX } else { 1 });
+        let journal = |topic| {
+            Journal::new(if topic == CHANGES_TOPIC_INDEX {
+                RETAINED_CHANGES_MAX
+            } else {
+                1
+            })
+        };
         Self {
             started,
             epoch: format!("{:x}", started.as_unix_nanos() / 1_000),
@@ -126,22 +132,31 @@ impl EventLog {
 
     /// Adds a client, which resumes after the change with the ID `resume`. `hello` is called with
     /// the ID of the latest change, and returns the data of the client's first event.
-    pub(super) fn connect(
+    pub(super) fn add_subscriber(
         self: &Arc<Self>,
         topics: impl IntoIterator<Item = Topic>,
         resume: Option<&str>,
         hello: impl FnOnce(String) -> String,
     ) -> Subscriber {
-        let wakeups_rx = self.wakeups_tx[*self.clients_tx.borrow() % CLIENT_GROUPS].subscribe();
+        let wakeups_rx =
+            self.wakeups_tx[*self.clients_tx.borrow() % WAKEUP_GROUP_COUNT].subscribe();
         let journals = self.journals_tx.borrow();
         let resumed = resume.and_then(|id| self.parse_change_id(id));
-        let resumed = resumed.filter(|cursor| journals[CHANGES].after(*cursor).is_some());
-        let lasts = journals.each_ref().map(Journal::last);
+        let resumed = resumed.filter(|cursor| {
+            journals[CHANGES_TOPIC_INDEX]
+                .entries_after(*cursor)
+                .is_some()
+        });
+        let lasts = journals.each_ref().map(Journal::last_entry_number);
         drop(journals);
-        let from = resumed.unwrap_or(lasts[CHANGES]);
+        let from = resumed.unwrap_or(lasts[CHANGES_TOPIC_INDEX]);
         // The hello event carries the ID of the client's starting position. So a client that
         // reconnects right after it misses no change.
-        let hello = self.encode_event(from, "hello", &hello(self.id(lasts[CHANGES])));
+        let hello = self.encode_event(
+            from,
+            "hello",
+            &hello(self.change_id(lasts[CHANGES_TOPIC_INDEX])),
+        );
         let reset = (resume.is_some() && resumed.is_none()).then(|| self.encode_reset(from));
         let cursors = topics.into_iter().map(|topic| {
             let cursor = match topic {
@@ -168,11 +183,15 @@ impl EventLog {
     pub(in crate::http) fn changes_since(&self, since: Option<&str>) -> String {
         let journals = self.journals_tx.borrow();
         let (journal, since) = (
-            &journals[CHANGES],
+            &journals[CHANGES_TOPIC_INDEX],
             since.map_or(Some(0), |id| self.parse_change_id(id)),
         );
-        let after = since.and_then(|cursor| journal.after(cursor));
-        let (last, kept, complete) = (journal.last(), journal.entries().len(), after.is_some());
+        let after = since.and_then(|cursor| journal.entries_after(cursor));
+        let (last, kept, complete) = (
+            journal.last_entry_number(),
+            journal.entries().len(),
+            after.is_some(),
+        );
         let events = Vec::from_iter(after.unwrap_or_else(|| journal.entries()).cloned());
         drop(journals);
         let changes = events.iter().filter_map(|event| {
@@ -180,15 +199,15 @@ impl EventLog {
             sys::json::decode(data).ok()
         });
         encode(&Changes::<&RawValue> {
-            first: (kept > 0).then(|| self.id(last + 1 - kept as u64)),
-            last: self.id(last),
+            first: (kept > 0).then(|| self.change_id(last + 1 - kept as u64)),
+            last: self.change_id(last),
             complete,
             changes: changes.collect(),
         })
     }
 
     /// Returns the ID of a change.
-    fn id(&self, number: u64) -> String {
+    fn change_id(&self, number: u64) -> String {
         format!("{}-{number}", self.epoch)
     }
 
@@ -203,33 +222,36 @@ impl EventLog {
 
     /// Encodes a server-sent event whose ID is that of the change with this number.
     fn encode_event(&self, number: u64, name: &str, data: &str) -> String {
-        format!("id: {}\nevent: {name}\ndata: {data}\n\n", self.id(number))
+        format!(
+            "id: {}\nevent: {name}\ndata: {data}\n\n",
+            self.change_id(number)
+        )
     }
 
     /// The event that reports missed changes and the new position of the client.
     fn encode_reset(&self, number: u64) -> String {
-        let last = self.id(number);
+        let last = self.change_id(number);
         self.encode_event(number, "reset", &encode(&Reset { last }))
     }
 
     async fn record_changes(&self, mut changes: Cursor<Change>) {
         while let Some(next) = changes.next().await {
             match next {
-                Ok(change) => self.record(&change, SystemTime::now().into()),
-                Err(Lagged(lost)) => self
-                    .journals_tx
-                    .send_modify(|journals| journals[CHANGES].skip(lost)),
+                Ok(change) => self.append_change(&change, SystemTime::now().into()),
+                Err(Lagged(lost)) => self.journals_tx.send_modify(|journals| {
+                    journals[CHANGES_TOPIC_INDEX].record_lost_entries(lost)
+                }),
             }
         }
     }
 
-    fn record(&self, change: &Change, at: Timestamp) {
-        let number = self.journals_tx.borrow()[CHANGES].last() + 1;
+    fn append_change(&self, change: &Change, at: Timestamp) {
+        let number = self.journals_tx.borrow()[CHANGES_TOPIC_INDEX].last_entry_number() + 1;
         let latency = at.since(change.service.updated);
         let data = encode(&schema::Change {
-            id: self.id(number),
+            id: self.change_id(number),
             at: at.to_string(),
-            latency_ms: (!change.derived).then(|| super::millis(latency)),
+            latency_ms: (!change.derived).then(|| super::to_millis(latency)),
             derived: change.derived,
             previous: Some(change.previous.into()),
             instance: (&*change.service).into(),
@@ -239,13 +261,13 @@ impl EventLog {
 
     /// Wakes the client groups round-robin, each only if there are events since its last wake-up.
     async fn wake_clients(&self) {
-        let mut journals_rx = [(); CLIENT_GROUPS].map(|()| self.journals_tx.subscribe());
+        let mut journals_rx = [(); WAKEUP_GROUP_COUNT].map(|()| self.journals_tx.subscribe());
         // Events may have been published before this task began.
         journals_rx
             .iter_mut()
             .for_each(watch::Receiver::mark_changed);
         let mut next_wakeup = Instant::now();
-        for group in (0..CLIENT_GROUPS).cycle() {
+        for group in (0..WAKEUP_GROUP_COUNT).cycle() {
             // Cannot fail: the sender is part of the log.
             let _ = journals_rx[group].changed().await;
             self.wakeups_tx[group].send_replace(());
@@ -266,13 +288,13 @@ impl Subscriber {
         let journals = self.log.journals_tx.borrow();
         for (topic, cursor, _) in &mut self.cursors {
             let journal = &journals[*topic as usize];
-            if let Some(events) = journal.after(*cursor) {
+            if let Some(events) = journal.entries_after(*cursor) {
                 let events = events.take(BATCH_CHANGES_MAX);
                 *cursor += events.len() as u64;
                 self.pending.extend(events.cloned());
                 continue;
             }
-            *cursor = journal.last();
+            *cursor = journal.last_entry_number();
             match topic {
                 Topic::Changes => self
                     .pending
@@ -303,7 +325,8 @@ mod tests {
     /// once.
     async fn woken(clients: usize) -> (u128, usize) {
         let log = Arc::new(EventLog::starting_now());
-        let clients = Vec::from_iter((0..clients).map(|_| log.connect([], None, |last| last)));
+        let clients =
+            Vec::from_iter((0..clients).map(|_| log.add_subscriber([], None, |last| last)));
         let is_woken = |client: &&Subscriber| client.wakeups_rx.has_changed().unwrap();
         let (started, mut waking) = (Instant::now(), std::pin::pin!(log.wake_clients()));
         let (mut before, mut most) = (0, 0);

@@ -8,17 +8,17 @@ use axum::http::{Method, StatusCode, request::Parts};
 use super::{AGENT_VERSION, event_log::Topic, uncached_json};
 use crate::{
     http::{
-        query::{Query, invalid},
+        query::{Query, invalid_parameter},
         request_handler::RequestHandler,
         response::{self, HandlerResult},
     },
     schema::{Hello, encode},
 };
 
-const EVENT_STREAM: &str = "text/event-stream";
+const SSE_CONTENT_TYPE: &str = "text/event-stream";
 
 impl RequestHandler {
-    pub(super) fn events(&self, head: &Parts) -> HandlerResult {
+    pub(super) fn handle_events(&self, head: &Parts) -> HandlerResult {
         let query = Query::parse(head, &["topics", "last_event_id"])?;
         let mut topics = BTreeSet::from([Topic::Heartbeat]);
         for name in query.get("topics").unwrap_or("changes,hosts").split(',') {
@@ -27,7 +27,13 @@ impl RequestHandler {
                 "hosts" => Topic::Hosts,
                 "agent" => Topic::Agent,
                 "traffic" => Topic::Traffic,
-                _ => return Err(invalid("topics", name, "changes, hosts, agent, traffic")),
+                _ => {
+                    return Err(invalid_parameter(
+                        "topics",
+                        name,
+                        "changes, hosts, agent, traffic",
+                    ));
+                }
             });
         }
         // The header takes precedence over the query, as browsers add it when they reconnect to the
@@ -47,17 +53,19 @@ impl RequestHandler {
             })
         };
         let response = match head.method {
-            Method::HEAD => response::body(StatusCode::OK, EVENT_STREAM, ()),
-            _ => self.stream(EVENT_STREAM, || log.connect(topics, resume, hello))?,
+            Method::HEAD => response::body(StatusCode::OK, SSE_CONTENT_TYPE, ()),
+            _ => self.streaming_response(SSE_CONTENT_TYPE, || {
+                log.add_subscriber(topics, resume, hello)
+            })?,
         };
         Ok(response::no_cache(response))
     }
 
-    pub(super) fn changes(&self, head: &Parts) -> HandlerResult {
+    pub(super) fn handle_changes(&self, head: &Parts) -> HandlerResult {
         let query = Query::parse(head, &["since"])?;
         let expected = "the id of a change, such as 62fb1a04d8f2e-17";
         match query.get("since") {
-            Some(id) if !is_change_id(id) => Err(invalid("since", id, expected)),
+            Some(id) if !is_change_id(id) => Err(invalid_parameter("since", id, expected)),
             since => Ok(uncached_json(self.api.event_log.changes_since(since))),
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::{StatusCode, request::Parts};
-use sys::task::blocking;
+use sys::task::run_blocking_work;
 
 use super::{overview, uncached_json};
 use crate::{
@@ -22,36 +22,44 @@ use crate::{
 };
 
 /// Longest wait for a permit while other explanations are running.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
+const EXPLAIN_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RequestHandler {
     /// Handles a request for an explanation. Like `/api/v2/local`, it is not open to pages of other
     /// origins.
     pub(super) async fn explain(&self, subject: String, head: &Parts) -> HandlerResult {
         let turn = self.explanations.clone().acquire_owned();
-        let Ok(Ok(permit)) = tokio::time::timeout(PERMIT_TIMEOUT, turn).await else {
+        let Ok(Ok(permit)) = tokio::time::timeout(EXPLAIN_PERMIT_TIMEOUT, turn).await else {
             let message = "too many explanations at once; try again later";
             return reject(StatusCode::SERVICE_UNAVAILABLE, message);
         };
         let (api, documents) = (self.api.clone(), self.document_cache.latest());
         let client = head.extensions.get::<ClientAddresses>().copied();
         let api_port = client.map_or(0, |client| client.local.port());
-        let audience = api.access.audience(head);
+        let audience = api.access.audience_of(head);
         // A separate task keeps the permit until the work is done, even if the client disconnects.
         let explaining = sys::task::spawn(async move {
             let (_permit, sources) = (permit, (api.clone(), documents.clone()));
-            let mut world =
-                blocking(move || build_context(&sources.0, &sources.1, api_port, audience)).await;
+            let mut world = run_blocking_work(move || {
+                build_context(&sources.0, &sources.1, api_port, audience)
+            })
+            .await;
             let snapshot = &documents.snapshot;
-            let elsewhere = world.select_remote(&subject).into_iter();
+            let elsewhere = world.select_remote_instances(&subject).into_iter();
             let elsewhere =
                 elsewhere.filter_map(|other| snapshot.service(&other.hostname, &other.id));
             let elsewhere = elsewhere.collect();
-            world.failures = api.failures(snapshot, elsewhere, audience).await;
-            if let Some(engine) = api.engine.as_ref().filter(|_| world.is_missing(&subject)) {
-                world.containers = engine.containers().await;
+            world.failures = api
+                .fetch_check_failures(snapshot, elsewhere, audience)
+                .await;
+            if let Some(engine) = api
+                .engine
+                .as_ref()
+                .filter(|_| world.is_unknown_subject(&subject))
+            {
+                world.containers = engine.list_containers().await;
             }
-            blocking(move || encode(&explain(&subject, &world))).await
+            run_blocking_work(move || encode(&explain(&subject, &world))).await
         });
         match explaining.await {
             Ok(document) => Ok(uncached_json(document)),
@@ -78,7 +86,7 @@ fn build_context(
         homes: crate::http::homes::current_homes(api),
         routes: routes_response::build(&routes),
         local: api.local.to_response(audience),
-        proxy: proxy_response::build(&api.local.proxy()),
+        proxy: proxy_response::build(&api.local.proxy_status()),
         api_port,
         is_tls: api.tls.is_some(),
         ..ExplainContext::default()

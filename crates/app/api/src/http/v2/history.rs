@@ -8,14 +8,14 @@ use std::{
 use axum::http::request::Parts;
 use catalog::Timestamp;
 use history::{
-    Incident, LIFESPAN,
+    EVENT_RETENTION, Incident,
     collect::{EVENTS_MAX, HistoryQuery},
     merge::merge,
 };
 
 use super::{admissions, uncached_json};
 use crate::{
-    audience::{Audience, REDACTED},
+    audience::{Audience, REDACTED_PLACEHOLDER},
     http::{Api, homes, query::Query, response::HandlerResult},
     schema::{History, encode},
 };
@@ -23,10 +23,10 @@ use crate::{
 /// Handles a request for the history of the cluster or of a service.
 pub(super) async fn handle(api: &Api, head: &Parts) -> HandlerResult {
     let query = Query::parse(head, &["service", "since"])?;
-    let within = query.duration("since", LIFESPAN, "a duration such as 2h, up to 24h")?;
+    let within = query.duration("since", EVENT_RETENTION, "a duration such as 2h, up to 24h")?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let since = now.unwrap_or_default().as_secs();
-    let since = since.saturating_sub(within.unwrap_or(LIFESPAN).as_secs());
+    let since = since.saturating_sub(within.unwrap_or(EVENT_RETENTION).as_secs());
     let service = query.get("service");
     let question = HistoryQuery {
         service: service.map(str::to_owned),
@@ -36,20 +36,20 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> HandlerResult {
     let mut collected = api.history.collect(&snapshot, &question).await;
     let since = Timestamp::EPOCH.plus(Duration::from_secs(since));
     if let Some(own) = collected.reports.first_mut() {
-        let events = admissions::events(&admissions::build(api), since);
+        let events = admissions::history_events(&admissions::build(api), since);
         own.events.extend(events.into_iter().map(Arc::new));
     }
     let mut hosts = Vec::from_iter(collected.reports.iter().map(|report| report.from.clone()));
     hosts.sort_unstable();
     let mut events = merge(&collected.reports, service, EVENTS_MAX);
-    if api.access.audience(head) == Audience::Anonymous {
+    if api.access.audience_of(head) == Audience::Anonymous {
         for merged in &mut events {
             if let Incident::Instance {
                 reason: Some(evidence),
                 ..
             } = &mut merged.event.incident
             {
-                REDACTED.clone_into(evidence);
+                REDACTED_PLACEHOLDER.clone_into(evidence);
             }
         }
     }
@@ -58,6 +58,6 @@ pub(super) async fn handle(api: &Api, head: &Parts) -> HandlerResult {
         hosts,
         unanswered: collected.unanswered,
         events,
-        homes: homes::events(api, service, since),
+        homes: homes::home_change_events(api, service, since),
     })))
 }

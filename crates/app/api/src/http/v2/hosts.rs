@@ -43,7 +43,7 @@ pub(super) struct HostListSnapshot {
 
 /// The attributes of a host that clients cannot derive from instance changes.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Presence<'a> {
+pub(super) struct HostPresence<'a> {
     name: &'a str,
     state: &'a HostState,
     address: Option<&'a str>,
@@ -56,8 +56,8 @@ pub(super) struct Presence<'a> {
 impl HostListSnapshot {
     /// Returns the attributes of each host that the `hosts` event tracks. A new event is sent only
     /// when they change.
-    pub(super) fn presences(&self) -> impl Iterator<Item = Presence<'_>> {
-        self.list.hosts.iter().map(|host| Presence {
+    pub(super) fn presences(&self) -> impl Iterator<Item = HostPresence<'_>> {
+        self.list.hosts.iter().map(|host| HostPresence {
             name: &host.name,
             state: &host.state,
             address: host.address.as_deref(),
@@ -113,7 +113,7 @@ impl HostListCache {
             return document.clone();
         }
         let previous = latest.as_ref().map(|document| &*document.list.hosts);
-        let list = list(&snapshot, &members, previous.unwrap_or_default());
+        let list = build_host_list(&snapshot, &members, previous.unwrap_or_default());
         let document = HostListSnapshot {
             publication: snapshot.version,
             members,
@@ -123,7 +123,7 @@ impl HostListCache {
     }
 }
 
-fn list(snapshot: &Snapshot, members: &[Member], previous: &[Host]) -> schema::Hosts {
+fn build_host_list(snapshot: &Snapshot, members: &[Member], previous: &[Host]) -> schema::Hosts {
     let members: HashMap<_, _> = members
         .iter()
         .map(|member| (&*member.name, member))
@@ -135,7 +135,7 @@ fn list(snapshot: &Snapshot, members: &[Member], previous: &[Host]) -> schema::H
     names.extend(dead.map(|host| &*host.name));
     let hosts = names.into_iter().map(|name| {
         let member = members.get(name).copied();
-        let mut host = host(name, member, snapshot);
+        let mut host = build_host(name, member, snapshot);
         // Gossip has dropped the member, and the catalog will learn why in a moment. Until then,
         // keep the previous state.
         if member.is_none()
@@ -157,7 +157,7 @@ fn list(snapshot: &Snapshot, members: &[Member], previous: &[Host]) -> schema::H
     }
 }
 
-fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
+fn build_host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
     let records = snapshot.hosts.get(name).map(Arc::as_ref);
     let departed = snapshot.departed.get(name).filter(|_| member.is_none());
     let meta = member.map(|member| MemberMeta::parse(&member.meta));
@@ -184,7 +184,12 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
             (state, Some(host.address), host.kind, host.last_heard)
         }
         (None, None) if snapshot.members.contains_key(name) => (HostState::Alive, None, None, None),
-        (None, None) => (state_of_records(records), None, Some(Kind::Foreign), None),
+        (None, None) => (
+            host_state_from_records(records),
+            None,
+            Some(Kind::Foreign),
+            None,
+        ),
     };
     let kind = match kind {
         Some(Kind::Ours) => HostKind::Sidecar,
@@ -192,7 +197,7 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
         Some(Kind::Foreign) => HostKind::Foreign,
         None => HostKind::Unknown,
     };
-    let version = meta.as_ref().and_then(MemberMeta::release);
+    let version = meta.as_ref().and_then(MemberMeta::agent_version);
     let version = version.unwrap_or_default();
     let fingerprint = meta.and_then(|meta| meta.host_key);
     let down = departed.map(|host| &*host.instances).unwrap_or_default();
@@ -222,10 +227,10 @@ fn host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host {
 }
 
 /// Derives the state of a host that is not a gossip member and appears only in instance records.
-fn state_of_records(records: Option<&HostRecords>) -> HostState {
+fn host_state_from_records(records: Option<&HostRecords>) -> HostState {
     match records {
         // Other hosts announce its instances.
-        Some(records) if records.live().next().is_some() => HostState::Alive,
+        Some(records) if records.live_records().next().is_some() => HostState::Alive,
         // All its tombstones were announced explicitly; none was inferred.
         Some(records) if records.origin_records().count() == records.services().len() => {
             HostState::Left

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use axum::http::{StatusCode, request::Parts};
 use catalog::{Protocol, Service};
 use proxy::builtin::PlaneStatus;
-use routes::{Endpoint, Exclusion, Routes, View};
+use routes::{Endpoint, RouteExclusion, Routes, View};
 
 use super::uncached_json;
 use crate::{
@@ -27,9 +27,11 @@ pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) ->
         let message = format!("there is no instance {id} on host {hostname}");
         return reject(StatusCode::NOT_FOUND, message);
     };
-    let audience = api.access.audience(head);
-    let failures = api.failures(&view.catalog, vec![service], audience).await;
-    let check = api.local.check(id, audience);
+    let audience = api.access.audience_of(head);
+    let failures = api
+        .fetch_check_failures(&view.catalog, vec![service], audience)
+        .await;
+    let check = api.local.health_check_of(id, audience);
     let is_own = *hostname == *view.catalog.hostname;
     let claims = service.port_list().iter();
     let claims =
@@ -51,11 +53,11 @@ pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) ->
         check_at_host: is_own,
         failure: failures.into_values().next(),
         routes: routes.collect(),
-        called_ports: called_ports(service, &view, &api.local.proxy()),
+        called_ports: ports_reached_by_proxy(service, &view, &api.local.proxy_status()),
     })))
 }
 
-fn called_ports(service: &Service, view: &View, proxy: &PlaneStatus) -> BTreeSet<u16> {
+fn ports_reached_by_proxy(service: &Service, view: &View, proxy: &PlaneStatus) -> BTreeSet<u16> {
     // The address of a remote or removed instance may now belong to a different container on this
     // host.
     if *service.hostname != *view.catalog.hostname || service.is_tombstone() {
@@ -99,11 +101,11 @@ fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(RouteO
             "it is a backup, and another instance is healthy".to_owned(),
         ));
     }
-    let Some(Exclusion { reason, .. }) = routes.excluded.iter().find(|exclusion| {
+    let Some(RouteExclusion { reason, .. }) = routes.excluded.iter().find(|exclusion| {
         exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
     }) else {
         let message = "this agent has not computed its route yet: the instance or the agent may have just started";
         return Some((RouteObstacle::Pending, message.to_owned()));
     };
-    Some((routes_response::reason(reason), reason.to_string()))
+    Some((routes_response::to_api_reason(reason), reason.to_string()))
 }

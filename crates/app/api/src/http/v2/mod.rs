@@ -38,14 +38,14 @@ use bytes::Bytes;
 use catalog::{Service, Status};
 
 pub use self::{
-    event_log::{CHANGES_MAX, EventLog},
+    event_log::{EventLog, RETAINED_CHANGES_MAX},
     hosts::HostListCache,
     poller::run as poll_status,
 };
 use super::{
-    embedded::{Embedded, embed},
+    embedded::{EmbeddedFile, embed},
     homes, inventories, problems, proxy_response,
-    query::{Query, invalid},
+    query::{Query, invalid_parameter},
     request_handler::RequestHandler,
     response::{self, HandlerResult, json, reject},
     response_cache::{CachedBodies, CatalogBodyKind, ServiceBodyKind},
@@ -56,7 +56,7 @@ use crate::schema::{Permissions, ServedRoutes, encode, encode_indented};
 /// Version of this agent.
 const AGENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// OpenAPI description of the whole API.
-pub(in crate::http) static OPENAPI: Embedded = embed!("openapi.json");
+pub(in crate::http) static OPENAPI_JSON: EmbeddedFile = embed!("openapi.json");
 
 /// A request below `/api/v2/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -154,40 +154,42 @@ impl RequestHandler {
     /// Handles a read request below `/api/v2/`.
     pub(super) async fn handle_v2(&self, v2_endpoint: V2Endpoint, head: &Parts) -> HandlerResult {
         match v2_endpoint {
-            V2Endpoint::OpenApi => Ok(json_with_etag(OPENAPI.text(), head)),
-            V2Endpoint::Overview => Ok(self.overview()),
-            V2Endpoint::Services => self.services(head).await,
-            V2Endpoint::Service(name) => self.service(&name, head),
-            V2Endpoint::Instances => self.instances(head).await,
+            V2Endpoint::OpenApi => Ok(json_with_etag(OPENAPI_JSON.text(), head)),
+            V2Endpoint::Overview => Ok(self.overview_response()),
+            V2Endpoint::Services => self.services_response(head).await,
+            V2Endpoint::Service(name) => self.service_response(&name, head),
+            V2Endpoint::Instances => self.instances_response(head).await,
             V2Endpoint::Instance(host, id) => instance::handle(&self.api, &host, &id, head).await,
             V2Endpoint::Hosts => {
                 let hosts = encode(&self.api.hosts.current().list);
                 Ok(json_with_etag(hosts, head))
             }
-            V2Endpoint::Homes => homes::list(&self.api, head).await,
+            V2Endpoint::Homes => homes::handle_list_homes(&self.api, head).await,
             V2Endpoint::Inventories(project) => Ok(uncached_json(encode(
-                &inventories::collect(&self.api, &project).await,
+                &inventories::collect_inventories(&self.api, &project).await,
             ))),
             V2Endpoint::DeployStatus(project) => Ok(uncached_json(encode(
                 &problems::deploy_status(&self.api, &project, head).await?,
             ))),
-            V2Endpoint::Engine => Ok(uncached_json(encode(&inventories::engine(&self.api).await))),
+            V2Endpoint::Engine => Ok(uncached_json(encode(
+                &inventories::docker_identity(&self.api).await,
+            ))),
             V2Endpoint::Admissions => {
                 // Unknown parameters are ignored here, for backward compatibility.
                 let document = match head.uri.query() {
-                    Some("lists=false") => admissions::without_lists(&self.api),
+                    Some("lists=false") => admissions::admissions_without_lists(&self.api),
                     _ => admissions::build(&self.api),
                 };
                 Ok(uncached_json(encode(&document)))
             }
-            V2Endpoint::Routes => Ok(self.routes(head)),
+            V2Endpoint::Routes => Ok(self.handle_routes(head)),
             // No CORS header here: the health check output may contain the services' own responses.
             V2Endpoint::Local => {
                 // Unknown parameters are ignored here, for backward compatibility.
                 if head.uri.query() == Some("probe=true") {
-                    self.api.local.calls.probe().await;
+                    self.api.local.calls.probe_data_planes().await;
                 }
-                let audience = self.api.access.audience(head);
+                let audience = self.api.access.audience_of(head);
                 Ok(json(encode_indented(&self.api.local.to_response(audience))))
             }
             // Not open to pages of other origins: it contains paths and addresses.
@@ -198,16 +200,16 @@ impl RequestHandler {
                 Ok(response::no_cache(json(encode(&Permissions { commands }))))
             }
             V2Endpoint::Proxy => {
-                let document = proxy_response::build(&self.api.local.proxy());
+                let document = proxy_response::build(&self.api.local.proxy_status());
                 Ok(response::allow_any_origin(json(encode_indented(&document))))
             }
-            V2Endpoint::Changes => self.changes(head),
+            V2Endpoint::Changes => self.handle_changes(head),
             V2Endpoint::History => history::handle(&self.api, head).await,
-            V2Endpoint::Traffic => self.traffic(head).await,
+            V2Endpoint::Traffic => self.handle_traffic(head).await,
             V2Endpoint::Wait(subject) => wait::handle(&self.api, subject, head).await,
             V2Endpoint::Explain(subject) => self.explain(subject, head).await,
             V2Endpoint::Named(name) => self.look_up_name(&name).await,
-            V2Endpoint::Events => self.events(head),
+            V2Endpoint::Events => self.handle_events(head),
         }
     }
 
@@ -220,13 +222,13 @@ impl RequestHandler {
         format!("\"{epoch}-{catalog}-{routes}\"")
     }
 
-    fn overview(&self) -> Response {
+    fn overview_response(&self) -> Response {
         let documents = self.document_cache.latest();
         let overview = overview::build(&self.api, &documents.snapshot, documents.counts());
         uncached_json(encode(&overview))
     }
 
-    async fn services(&self, head: &Parts) -> HandlerResult {
+    async fn services_response(&self, head: &Parts) -> HandlerResult {
         Query::parse(head, &[])?;
         Ok(self.cached_response(CatalogBodyKind::Summaries, head).await)
     }
@@ -242,7 +244,7 @@ impl RequestHandler {
         response::encoded_json(content, Some(&self.etag(&documents)))
     }
 
-    fn service(&self, name: &str, head: &Parts) -> HandlerResult {
+    fn service_response(&self, name: &str, head: &Parts) -> HandlerResult {
         Query::parse(head, &[])?;
         let documents = self.document_cache.latest();
         let Some(content) = documents.service_body(ServiceBodyKind::Instances, name) else {
@@ -250,10 +252,10 @@ impl RequestHandler {
             return reject(StatusCode::NOT_FOUND, message);
         };
         let tag = self.etag(&documents);
-        Ok(response::conditional(head, &tag, || json(content)))
+        Ok(response::conditional_response(head, &tag, || json(content)))
     }
 
-    async fn instances(&self, head: &Parts) -> HandlerResult {
+    async fn instances_response(&self, head: &Parts) -> HandlerResult {
         let query = Query::parse(head, &["service", "host", "status"])?;
         let (service, host) = (query.get("service"), query.get("host"));
         let status = query.get("status").map(parse_status).transpose()?;
@@ -266,20 +268,24 @@ impl RequestHandler {
                 && host.is_none_or(|host| record.hostname == host)
                 && status.is_none_or(|status| record.status == status)
         };
-        Ok(response::conditional(head, &self.etag(&documents), || {
-            let services = documents
-                .snapshot
-                .services_including_departed()
-                .filter(is_wanted);
-            json(service_responses::encode_instances(
-                &documents.snapshot,
-                None,
-                services,
-            ))
-        }))
+        Ok(response::conditional_response(
+            head,
+            &self.etag(&documents),
+            || {
+                let services = documents
+                    .snapshot
+                    .services_including_departed()
+                    .filter(is_wanted);
+                json(service_responses::encode_instances(
+                    &documents.snapshot,
+                    None,
+                    services,
+                ))
+            },
+        ))
     }
 
-    fn routes(&self, head: &Parts) -> Response {
+    fn handle_routes(&self, head: &Parts) -> Response {
         // Read the version before the routes. The response promises routes at least as new as its
         // version, so the version may be slightly too old, but never too new.
         let version = self.document_cache.latest().snapshot.changes;
@@ -303,11 +309,11 @@ fn uncached_json(content: impl Into<Body>) -> Response {
 fn json_with_etag(content: impl Into<Bytes>, head: &Parts) -> Response {
     let content: Bytes = content.into();
     let tag = format!("\"{:016x}\"", sys::fnv1a(content.iter().copied()));
-    response::conditional(head, &tag, || json(content))
+    response::conditional_response(head, &tag, || json(content))
 }
 
 /// Returns a duration in milliseconds, rounded to microseconds.
-fn millis(duration: std::time::Duration) -> f64 {
+fn to_millis(duration: std::time::Duration) -> f64 {
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
@@ -316,5 +322,5 @@ fn parse_status(name: &str) -> HandlerResult<Status> {
     let mut statuses = (0..=4).map(Status::from_wire);
     let status = statuses.find(|status| status.to_string().eq_ignore_ascii_case(name));
     let expected = "Alive, Tombstone, Unhealthy, Unknown, Draining";
-    status.ok_or_else(|| invalid("status", name, expected))
+    status.ok_or_else(|| invalid_parameter("status", name, expected))
 }

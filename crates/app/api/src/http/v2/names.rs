@@ -19,10 +19,10 @@ use crate::{
 };
 
 /// Timeout for the list of containers.
-const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
+const CONTAINER_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Shorter timeout for listing containers, used if the name already matches a service. Commands for
 /// a service should not be delayed by a hung Docker daemon.
-const SERVICE_LISTING_TIMEOUT: Duration = Duration::from_millis(500);
+const SHORT_CONTAINER_LIST_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl RequestHandler {
     pub(super) async fn look_up_name(&self, name: &str) -> HandlerResult {
@@ -30,10 +30,10 @@ impl RequestHandler {
         let of_service = catalog.services().filter(|record| record.name == name);
         let instances = of_service.filter(|record| !record.is_tombstone()).count();
         let within = match instances {
-            0 => LISTING_TIMEOUT,
-            _ => SERVICE_LISTING_TIMEOUT,
+            0 => CONTAINER_LIST_TIMEOUT,
+            _ => SHORT_CONTAINER_LIST_TIMEOUT,
         };
-        let listing = self.containers(within).await;
+        let listing = self.list_containers(within).await;
         let mut containers = listing.iter().flatten();
         // `docker inspect` prints names with a slash.
         let container = containers.find(|container| container.name == name.trim_start_matches('/'));
@@ -46,7 +46,7 @@ impl RequestHandler {
             }
         });
         let sources = self.api.local.sources_rx.borrow();
-        let last = sources.last_container(name.trim_start_matches('/'));
+        let last = sources.last_container_id(name.trim_start_matches('/'));
         let record = last.and_then(|id| catalog.service(&catalog.hostname, id));
         let record = record.filter(|_| listing.is_ok() && container.is_none());
         let removed = record.map(|record| Container {
@@ -64,13 +64,20 @@ impl RequestHandler {
     }
 
     /// Returns the one-off container of `docker compose run` with this ID, if Docker lists one.
-    pub(in crate::http) async fn find_one_off(&self, id: &str) -> Option<ContainerDiagnosis> {
-        let mut containers = self.containers(LISTING_TIMEOUT).await.ok()?.into_iter();
+    pub(in crate::http) async fn find_one_off_container(
+        &self,
+        id: &str,
+    ) -> Option<ContainerDiagnosis> {
+        let mut containers = self
+            .list_containers(CONTAINER_LIST_TIMEOUT)
+            .await
+            .ok()?
+            .into_iter();
         containers.find(|container| container.is_one_off && container.id == id)
     }
 
     /// Lists the containers of this host; none if Docker is not a discovery source.
-    async fn containers(&self, within: Duration) -> Result<Vec<ContainerDiagnosis>, String> {
+    async fn list_containers(&self, within: Duration) -> Result<Vec<ContainerDiagnosis>, String> {
         let has_source = self
             .api
             .local

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use catalog::{Snapshot, Timestamp};
 
 use super::AGENT_VERSION;
-use crate::http::service_responses::Totals;
+use crate::http::service_responses::CatalogTotals;
 use crate::{
     audience::Audience,
     http::{Api, Role},
@@ -15,7 +15,7 @@ use problem::Severity;
 
 /// Returns the agent's status. It is redacted for every client, because all clients share the same
 /// status events.
-pub(super) fn status(api: &Api) -> AgentStatus {
+pub(super) fn redacted_agent_status(api: &Api) -> AgentStatus {
     let awaited = api.ready_rx.borrow().clone();
     let problems = api.local.problems_for(Audience::Anonymous);
     let failures = problems.iter();
@@ -31,7 +31,7 @@ pub(super) fn status(api: &Api) -> AgentStatus {
 }
 
 /// Builds the `/api/v2/overview` response.
-pub(super) fn build(api: &Api, snapshot: &Snapshot, totals: &Totals) -> Overview {
+pub(super) fn build(api: &Api, snapshot: &Snapshot, totals: &CatalogTotals) -> Overview {
     Overview {
         agent_version: AGENT_VERSION.to_owned(),
         hostname: snapshot.hostname.to_string(),
@@ -39,7 +39,7 @@ pub(super) fn build(api: &Api, snapshot: &Snapshot, totals: &Totals) -> Overview
         started: api.event_log.started.to_string(),
         now: Timestamp::from(SystemTime::now()).to_string(),
         version: snapshot.changes,
-        status: status(api),
+        status: redacted_agent_status(api),
         proxy: api.proxy.clone(),
         hosts: api.hosts.current().counts(),
         instances: totals.instances,

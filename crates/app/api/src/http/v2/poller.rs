@@ -16,36 +16,41 @@ use crate::{
 /// Interval between the SSE comment lines by which clients can detect a dead connection.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// Shortest interval between two `hosts` events.
-const HOSTS_INTERVAL_MIN: Duration = Duration::from_millis(250);
+const HOSTS_EVENT_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// Delay that combines related updates: when a host leaves, gossip and the records report it one
 /// after the other.
-const HOSTS_DEBOUNCE: Duration = Duration::from_millis(20);
+const HOSTS_EVENT_DEBOUNCE: Duration = Duration::from_millis(20);
 /// Poll interval for the agent's status.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// An unchanged status is repeated this often.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
+const STATUS_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest interval between two `traffic` events.
-const TRAFFIC_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const TRAFFIC_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// Collecting the statistics of a large data plane takes time. The interval between `traffic`
 /// events is at least this multiple of that time.
-const TRAFFIC_INTERVAL_FACTOR: u32 = 10;
+const TRAFFIC_INTERVAL_TO_WORK_RATIO: u32 = 10;
 /// Maximum average data rate of `traffic` events, which have about 300 bytes per endpoint.
 const TRAFFIC_BYTES_PER_SECOND_MAX: f64 = 30_000.0;
 
 /// Publishes the state events forever.
 pub async fn run(api: Api) {
     let api = &api;
-    tokio::join!(heartbeat(api), hosts(api), agent(api), traffic(api));
+    tokio::join!(
+        publish_heartbeats(api),
+        publish_host_events(api),
+        publish_status_events(api),
+        publish_traffic_events(api)
+    );
 }
 
-async fn heartbeat(api: &Api) {
+async fn publish_heartbeats(api: &Api) {
     loop {
         sleep(HEARTBEAT_INTERVAL).await;
         api.event_log.publish(Topic::Heartbeat, ":\n\n".to_owned());
     }
 }
 
-async fn hosts(api: &Api) {
+async fn publish_host_events(api: &Api) {
     let (mut members_rx, mut views_rx) = (api.hosts.members_rx.clone(), api.views_rx.clone());
     let mut published = None;
     loop {
@@ -62,28 +67,32 @@ async fn hosts(api: &Api) {
             Ok(()) = views_rx.changed() => {}
             else => return,
         }
-        sleep_until((began + HOSTS_INTERVAL_MIN).max(Instant::now() + HOSTS_DEBOUNCE)).await;
+        sleep_until((began + HOSTS_EVENT_INTERVAL_MIN).max(Instant::now() + HOSTS_EVENT_DEBOUNCE))
+            .await;
     }
 }
 
-async fn agent(api: &Api) {
+async fn publish_status_events(api: &Api) {
     let (mut published, mut repeat_at) = (None, Instant::now());
     loop {
         api.event_log.wait_for_subscriber(Topic::Agent).await;
         // Include the number of clients, so that the status is republished for a new client.
-        let current = (*api.event_log.clients_tx.borrow(), overview::status(api));
+        let current = (
+            *api.event_log.clients_tx.borrow(),
+            overview::redacted_agent_status(api),
+        );
         if published.as_ref() != Some(&current) || repeat_at <= Instant::now() {
             let (now, status) = (SystemTime::now().into(), current.1.clone());
             let data = encode(&AgentEvent { now, status });
             let event = format!("event: agent\ndata: {data}\n\n");
             api.event_log.publish(Topic::Agent, event);
-            (published, repeat_at) = (Some(current), Instant::now() + REPEAT_INTERVAL);
+            (published, repeat_at) = (Some(current), Instant::now() + STATUS_REPEAT_INTERVAL);
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(STATUS_POLL_INTERVAL).await;
     }
 }
 
-async fn traffic(api: &Api) {
+async fn publish_traffic_events(api: &Api) {
     loop {
         api.event_log.wait_for_subscriber(Topic::Traffic).await;
         let (began, routes) = (Instant::now(), api.views_rx.borrow().routes.clone());
@@ -109,7 +118,7 @@ async fn traffic(api: &Api) {
         let event = format!("event: traffic\ndata: {data}\n\n");
         api.event_log.publish(Topic::Traffic, event);
         let transfer = Duration::from_secs_f64(data.len() as f64 / TRAFFIC_BYTES_PER_SECOND_MAX);
-        let interval = transfer.max(took * TRAFFIC_INTERVAL_FACTOR);
-        sleep_until(began + interval.max(TRAFFIC_INTERVAL_MIN)).await;
+        let interval = transfer.max(took * TRAFFIC_INTERVAL_TO_WORK_RATIO);
+        sleep_until(began + interval.max(TRAFFIC_EVENT_INTERVAL_MIN)).await;
     }
 }

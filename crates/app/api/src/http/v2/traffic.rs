@@ -4,25 +4,29 @@ use std::{sync::Arc, time::Duration};
 
 use axum::http::request::Parts;
 use tokio::{sync::Mutex, time::Instant};
-use traffic::{TrafficQuery, WINDOWS};
+use traffic::{SUMMARY_WINDOWS, TrafficQuery};
 
 use crate::http::{
     encoded::CachedEncodings,
-    query::{Query, invalid},
+    query::{Query, invalid_parameter},
     request_handler::RequestHandler,
     response::{self, HandlerResult},
-    service_responses::mark_down,
+    service_responses::mark_down_services,
     traffic_cache::CachedSummary,
 };
 use crate::schema::encode;
 
 impl RequestHandler {
-    pub(super) async fn traffic(&self, head: &Parts) -> HandlerResult {
+    pub(super) async fn handle_traffic(&self, head: &Parts) -> HandlerResult {
         let query = Query::parse(head, &["window", "service"])?;
         let window = query.get("window").unwrap_or("1m");
-        let index = WINDOWS.iter().position(|(name, _)| *name == window);
-        let index = index.ok_or_else(|| invalid("window", window, "10s, 1m, 10m or 1h"))?;
-        let question = TrafficQuery::new(WINDOWS[index].1, query.get("service").map(str::to_owned));
+        let index = SUMMARY_WINDOWS.iter().position(|(name, _)| *name == window);
+        let index =
+            index.ok_or_else(|| invalid_parameter("window", window, "10s, 1m, 10m or 1h"))?;
+        let question = TrafficQuery::new(
+            SUMMARY_WINDOWS[index].1,
+            query.get("service").map(str::to_owned),
+        );
         // A summary for a single service is not cached.
         let unshared = Mutex::default();
         let slot = question.service.as_ref().map(|_| &unshared);
@@ -32,7 +36,7 @@ impl RequestHandler {
             _ => {
                 let view = self.api.views_rx.borrow().clone();
                 let mut summary = self.api.traffic.summary(&view.catalog, question).await;
-                mark_down(&view.catalog, &view.host.homes, &mut summary.services);
+                mark_down_services(&view.catalog, &view.host.homes, &mut summary.services);
                 let due = Instant::now() + Duration::from_millis(summary.refresh_ms);
                 let encoded = CachedEncodings::default();
                 let cached = CachedSummary {
@@ -49,7 +53,7 @@ impl RequestHandler {
                 .encoded
                 .get_or_encode(accepts_gzip, || encode(&cached.summary))
         };
-        let content = sys::task::blocking(make).await;
+        let content = sys::task::run_blocking_work(make).await;
         Ok(response::no_cache(response::encoded_json(content, None)))
     }
 }

@@ -14,28 +14,28 @@ use cluster_state::{
     writer::{InstanceKey, RoutingRequest},
 };
 
-use routes::{Exclusion, Routes, View};
+use routes::{RouteExclusion, Routes, View};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
 };
 
-use super::{millis, uncached_json};
+use super::{to_millis, uncached_json};
 use crate::{
     audience::Audience,
     http::{
         Api,
-        query::{Query, invalid},
+        query::{Query, invalid_parameter},
         response::HandlerResult,
     },
     schema::{ConfirmedHost, Instance, WaitOutcome, Waited, WaitedInstance, encode},
 };
 
 /// Default and maximum of the `timeout` parameter.
-const TIMEOUT: Duration = Duration::from_secs(60);
-const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of instances in one wait.
-const INSTANCES_MAX: usize = 256;
+const INSTANCES_PER_WAIT_MAX: usize = 256;
 
 /// Expected state of instances.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,8 +65,8 @@ impl WaitCondition {
     fn parse(subject: String, query: &Query) -> HandlerResult<(Self, Duration)> {
         let number = |text: &str| {
             let count = text.parse().ok();
-            let count = count.filter(|count| (1..=INSTANCES_MAX).contains(count));
-            count.ok_or_else(|| invalid("count", text, "a number from 1 to 256"))
+            let count = count.filter(|count| (1..=INSTANCES_PER_WAIT_MAX).contains(count));
+            count.ok_or_else(|| invalid_parameter("count", text, "a number from 1 to 256"))
         };
         let is_gone = query.flag("gone")?;
         let condition = Self {
@@ -76,12 +76,12 @@ impl WaitCondition {
             is_gone,
         };
         let expected = "a duration such as 60s, up to 1h";
-        let within = query.duration("timeout", TIMEOUT_MAX, expected)?;
-        Ok((condition, within.unwrap_or(TIMEOUT)))
+        let within = query.duration("timeout", WAIT_TIMEOUT_MAX, expected)?;
+        Ok((condition, within.unwrap_or(DEFAULT_WAIT_TIMEOUT)))
     }
 
     /// Returns the instances that the condition is about, gone ones included.
-    fn instances<'a>(&self, snapshot: &'a Snapshot) -> Vec<&'a Arc<Service>> {
+    fn matching_instances<'a>(&self, snapshot: &'a Snapshot) -> Vec<&'a Arc<Service>> {
         let is_version = |record: &&Arc<Service>| {
             (self.version.as_ref()).is_none_or(|version| record.version() == version)
         };
@@ -93,8 +93,8 @@ impl WaitCondition {
         Vec::from_iter(all().filter(|record| matches_id_prefix(&self.subject, &record.id)))
     }
 
-    fn progress(&self, view: &View) -> WaitProgress {
-        let mut expected = self.instances(&view.catalog);
+    fn evaluate(&self, view: &View) -> WaitProgress {
+        let mut expected = self.matching_instances(&view.catalog);
         if self.is_gone {
             if expected.is_empty() {
                 return WaitProgress::Unknown;
@@ -113,16 +113,16 @@ impl WaitCondition {
         // If there are too many instances, keep the newest: the other hosts have long known the
         // older ones.
         expected.sort_by_key(|record| std::cmp::Reverse(record.updated));
-        expected.truncate(INSTANCES_MAX);
+        expected.truncate(INSTANCES_PER_WAIT_MAX);
         let keys = expected.into_iter();
         let keys = keys.map(|record| (record.hostname.clone(), record.id.clone()));
         WaitProgress::Met(keys.collect())
     }
 
     /// Whether the condition is no longer met by these instances.
-    fn is_outdated(&self, view: &View, met: &[InstanceKey]) -> bool {
+    fn is_no_longer_met(&self, view: &View, met: &[InstanceKey]) -> bool {
         if self.is_gone {
-            return self.progress(view) == WaitProgress::Pending;
+            return self.evaluate(view) == WaitProgress::Pending;
         }
         let mut instances = met.iter().map(|(host, id)| view.catalog.service(host, id));
         !instances.all(|record| record.is_some_and(|record| is_routed(&view.routes, record)))
@@ -131,11 +131,11 @@ impl WaitCondition {
 
 /// Whether an instance is healthy, and left out of no route.
 pub(in crate::http) fn is_routed(routes: &Routes, service: &Service) -> bool {
-    service.is_alive() && exclusion(routes, service).is_none()
+    service.is_alive() && first_route_exclusion(routes, service).is_none()
 }
 
 /// Returns the first reason why an instance is left out of a route.
-fn exclusion<'a>(routes: &'a Routes, service: &Service) -> Option<&'a Exclusion> {
+fn first_route_exclusion<'a>(routes: &'a Routes, service: &Service) -> Option<&'a RouteExclusion> {
     let mut excluded = routes.excluded.iter();
     excluded.find(|other| other.id == service.id && other.hostname == service.hostname)
 }
@@ -160,7 +160,7 @@ pub(super) async fn handle(api: &Api, subject: String, head: &Parts) -> HandlerR
     let until = Instant::now() + within;
     let applied = wait(api, &condition, until).await;
     let view = api.views_rx.borrow().clone();
-    let audience = api.access.audience(head);
+    let audience = api.access.audience_of(head);
     let document = response_body(api, &condition, &view, applied, audience).await;
     Ok(uncached_json(document))
 }
@@ -171,7 +171,7 @@ async fn wait(api: &Api, condition: &WaitCondition, until: Instant) -> Option<Ac
     let mut views_rx = api.views_rx.clone();
     loop {
         let view = views_rx.borrow_and_update().clone();
-        let changed = match condition.progress(&view) {
+        let changed = match condition.evaluate(&view) {
             WaitProgress::Unknown => return None,
             WaitProgress::Pending => timeout_at(until, views_rx.changed()).await,
             WaitProgress::Met(instances) => {
@@ -184,7 +184,7 @@ async fn wait(api: &Api, condition: &WaitCondition, until: Instant) -> Option<Ac
                 };
                 // Fails only if the agent stops.
                 api.routing_tx.send(request).await.ok()?;
-                let is_outdated = |view: &Arc<View>| condition.is_outdated(view, &instances);
+                let is_outdated = |view: &Arc<View>| condition.is_no_longer_met(view, &instances);
                 tokio::select! {
                     applied = &mut applied_rx => return applied.ok(),
                     outdated = views_rx.wait_for(is_outdated) => Ok(outdated.map(drop)),
@@ -203,11 +203,11 @@ async fn response_body(
     applied: Option<AckResult>,
     audience: Audience,
 ) -> String {
-    let mut instances = condition.instances(&view.catalog);
+    let mut instances = condition.matching_instances(&view.catalog);
     if !condition.is_gone {
         instances.retain(|record| !record.is_tombstone());
     }
-    instances.truncate(INSTANCES_MAX);
+    instances.truncate(INSTANCES_PER_WAIT_MAX);
     let is_complete =
         |applied: &AckResult| applied.unconfirmed.is_empty() && applied.not_asked.is_empty();
     let are_alive = instances.iter().all(|record| record.is_alive());
@@ -223,12 +223,12 @@ async fn response_body(
         None => WaitOutcome::Missing,
     };
     let mut failures = api
-        .failures(&view.catalog, instances.clone(), audience)
+        .fetch_check_failures(&view.catalog, instances.clone(), audience)
         .await;
     let standby = standby_instances(&view.routes);
     let waited = instances.iter().map(|service| {
-        let excluded =
-            exclusion(&view.routes, service).map(|exclusion| exclusion.reason.to_string());
+        let excluded = first_route_exclusion(&view.routes, service)
+            .map(|exclusion| exclusion.reason.to_string());
         let evidence = failures.remove(&(service.hostname.clone(), service.id.clone()));
         WaitedInstance {
             instance: Instance::from_record(&view.catalog, service),
@@ -240,7 +240,7 @@ async fn response_body(
     let confirmed = applied.confirmed.into_iter();
     let hosts = confirmed.map(|confirmation| ConfirmedHost {
         name: confirmation.host,
-        after_ms: millis(confirmation.after),
+        after_ms: to_millis(confirmation.after),
     });
     encode(&Waited {
         outcome,

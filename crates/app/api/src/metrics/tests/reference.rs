@@ -189,7 +189,7 @@ async fn released_metrics_are_exported_with_their_types_and_labels() {
     // labels.
     let retired = ["sidecar_kernel_bytes_total", "sidecar_kernel_packets_total"];
     let table = table(&full_scrape().await);
-    for line in release_fixtures::lines("metrics") {
+    for line in release_fixtures::fixture_lines("metrics") {
         let (family, kind) = line.split_once(' ').unwrap();
         let (name, labels) = name_and_labels(family);
         let is_exported = table.lines().skip(2).any(|row| {
@@ -207,11 +207,11 @@ async fn released_metrics_are_exported_with_their_types_and_labels() {
 #[tokio::test]
 async fn released_statsd_metrics_are_read() {
     let (metrics, _events_rx) = metrics(status()).await;
-    let reading = metrics.reading();
+    let reading = metrics.current_values();
     let values = reading.counters.iter().chain(&reading.gauges);
     let mut names = Vec::from_iter(values.map(|(name, _)| *name));
     names.extend(reading.timers.iter().map(|(name, _)| *name));
-    for name in release_fixtures::lines("statsd") {
+    for name in release_fixtures::fixture_lines("statsd") {
         assert!(names.contains(&name.as_str()), "{name}");
     }
 }

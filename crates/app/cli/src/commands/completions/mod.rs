@@ -18,7 +18,7 @@ use crate::{
 
 /// Timeout for fetching names from the agent, during which the shell is blocked. Longer in tests,
 /// which share a busy machine.
-const NAMES_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 2 });
+const NAME_FETCH_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 2 });
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -62,17 +62,17 @@ pub(super) async fn complete(
     let Some((word, before)) = line.words.split_last() else {
         return Ok(Exit::Ok);
     };
-    let position = CompletionContext::after(&program, before);
+    let position = CompletionContext::from_preceding_words(&program, before);
     let attached = word.split_once('=').filter(|_| word.starts_with("--"));
     let (argument, prefix) = match attached {
-        Some((name, _)) => (flag(position.command, name), format!("{name}=")),
-        None => (position.argument(word), String::new()),
+        Some((name, _)) => (find_flag(position.command, name), format!("{name}=")),
+        None => (position.argument_being_completed(word), String::new()),
     };
     let candidates = match argument {
         Some(argument) if is_path(argument) => return Ok(Exit::No),
-        Some(argument) => position.values(argument).await,
+        Some(argument) => position.value_candidates(argument).await,
         None if attached.is_some() => Vec::new(),
-        None => position.keywords(word),
+        None => position.subcommands_or_flags(word),
     };
     let lines = candidates.iter().map(|line| format!("{prefix}{line}\n"));
     output.write(&String::from_iter(
@@ -93,7 +93,7 @@ struct CompletionContext<'a> {
 }
 
 impl<'a> CompletionContext<'a> {
-    fn after(program: &'a Command, words: &'a [String]) -> Self {
+    fn from_preceding_words(program: &'a Command, words: &'a [String]) -> Self {
         let connection = connection_flags();
         let mut position = Self {
             command: program,
@@ -104,7 +104,7 @@ impl<'a> CompletionContext<'a> {
         for word in words {
             let name = word.split('=').next().unwrap_or_default();
             let open_flag = position.open_flag.take();
-            let Some(argument) = open_flag.or_else(|| flag(position.command, name)) else {
+            let Some(argument) = open_flag.or_else(|| find_flag(position.command, name)) else {
                 match position.command.find_subcommand(word) {
                     Some(command) => position.command = command,
                     None => position.positionals += usize::from(!word.starts_with('-')),
@@ -125,14 +125,14 @@ impl<'a> CompletionContext<'a> {
     }
 
     /// Returns the clap argument for which the incomplete `word` is a value.
-    fn argument(&self, word: &str) -> Option<&'a Arg> {
+    fn argument_being_completed(&self, word: &str) -> Option<&'a Arg> {
         let positional = self.command.get_positionals().nth(self.positionals);
         self.open_flag
             .or_else(|| positional.filter(|_| !word.starts_with('-')))
     }
 
     /// Returns the subcommands, or the flags if there are none or the word begins like one.
-    fn keywords(&self, word: &str) -> Vec<String> {
+    fn subcommands_or_flags(&self, word: &str) -> Vec<String> {
         let described = |name: &str, help: Option<&clap::builder::StyledStr>| match help {
             Some(help) => format!("{name}\t{}", help.to_string().replace('\n', " ")),
             None => name.to_owned(),
@@ -152,14 +152,14 @@ impl<'a> CompletionContext<'a> {
         }))
     }
 
-    async fn values(&self, argument: &Arg) -> Vec<String> {
+    async fn value_candidates(&self, argument: &Arg) -> Vec<String> {
         let fixed = argument.get_possible_values();
         if !fixed.is_empty() {
             return Vec::from_iter(fixed.iter().map(|value| value.get_name().to_owned()));
         }
         // A message would appear in the middle of the user's line, so each failure means "no
         // names".
-        let names = tokio::time::timeout(NAMES_TIMEOUT, self.names(argument)).await;
+        let names = tokio::time::timeout(NAME_FETCH_TIMEOUT, self.fetch_names(argument)).await;
         let names = names.ok().flatten().unwrap_or_default();
         // Names come from the network, and the shell inserts them into a command without quotes.
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._/@+".contains(c);
@@ -171,8 +171,8 @@ impl<'a> CompletionContext<'a> {
 
     /// Fetches the host or service names for `argument` from the agent that the line selects, if
     /// the command talks to an agent.
-    async fn names(&self, argument: &Arg) -> Option<BTreeSet<String>> {
-        flag(self.command, "--addr")?;
+    async fn fetch_names(&self, argument: &Arg) -> Option<BTreeSet<String>> {
+        find_flag(self.command, "--addr")?;
         let mut words = &self.connection[..];
         if self.open_flag.is_some() && argument.get_id() == "addr" {
             words = &words[..words.len() - 1];
@@ -194,7 +194,12 @@ impl<'a> CompletionContext<'a> {
                     host: Some(&overview.hostname),
                     ..InstanceFilter::default()
                 };
-                let own = agent.instances_with(filter).await.ok()?.read().ok()?;
+                let own = agent
+                    .filtered_instances(filter)
+                    .await
+                    .ok()?
+                    .deserialize()
+                    .ok()?;
                 let own = own.instances.into_iter();
                 let own = own.filter(|instance| !instance.is_gone());
                 Some(own.map(|instance| instance.name).collect())
@@ -213,7 +218,7 @@ fn connection_flags() -> Command {
 }
 
 /// Returns the flag that a word such as `--json` or `-n` names.
-fn flag<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
+fn find_flag<'a>(command: &'a Command, word: &str) -> Option<&'a Arg> {
     command.get_arguments().find(|argument| {
         let long = argument.get_long().map(|long| format!("--{long}"));
         let short = argument.get_short().map(|short| format!("-{short}"));
@@ -231,7 +236,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        api_client::scripted::{self, Script},
+        api_client::scripted::{self, ResponseScript},
         commands::ClientCommand,
     };
 
@@ -251,16 +256,17 @@ mod tests {
         let services = r#"{"services":[{"name":"web"},{"name":"db"},{"name":"a b"},
             {"name":"$(id)"},{"name":"--all"},{"name":"x\n\u001b"}]}"#;
         let own = r#"{"instances":[{"id":"1","name":"db","hostname":"h","status":"Alive"}]}"#;
-        let script = Script::default()
-            .v2("services", services)
-            .v2("hosts", r#"{"hosts":[{"name":"web-01"}]}"#)
-            .v2(
+        let script = ResponseScript::default()
+            .with_v2_response("services", services)
+            .with_v2_response("hosts", r#"{"hosts":[{"name":"web-01"}]}"#)
+            .with_v2_response(
                 "overview",
                 r#"{"hostname":"h","now":"","ready":true,"awaited":[]}"#,
             )
-            .v2("instances", own);
-        let (agent, _heads_rx) = scripted::agent(script).await;
-        let (failing, _heads_rx) = scripted::agent(Script::status(500, "")).await;
+            .with_v2_response("instances", own);
+        let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
+        let (failing, _heads_rx) =
+            scripted::start_mock_agent(ResponseScript::status(500, "")).await;
         for (line, expected) in [
             ("services --addr AGENT ", "db web"),
             ("explain --addr=AGENT --json w", "web"),

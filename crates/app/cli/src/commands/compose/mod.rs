@@ -38,7 +38,7 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let invocation = &options.project.invocation(DeployOptions::default());
+    let invocation = &options.project.to_invocation(DeployOptions::default());
     let connection = &options.project.connection;
     let source = ProjectSource::find(invocation).await?;
     if options.off {
@@ -58,9 +58,10 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         ..
     } = &facts.source;
     let mut plan = facts.plan(invocation)?;
-    image_check::enforce(docker, &plan, |_| true, &invocation.options, CONSOLE).await?;
+    image_check::enforce_data_paths(docker, &plan, |_| true, &invocation.options, CONSOLE).await?;
     let provide_image = async { image::ensure_exists(docker).await };
-    let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
+    let ((draft, meant), ()) =
+        tokio::try_join!(facts.draft_override_file(&mut plan), provide_image)?;
     let moved = facts.commit(&plan, draft, connection).await?;
     // Tell the agent to stop comparing this project with its last deploy: from now on, the user
     // starts and stops the containers with plain Compose.
@@ -76,7 +77,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     // Read the project as the user's next `docker compose up` would, to find out whether Compose
     // picks up the override file. If Compose fails, assume that it does not.
     let seen = compose
-        .read(if invocation.files.is_empty() {
+        .read_project(if invocation.files.is_empty() {
             files.explicit_files()
         } else {
             &invocation.files
@@ -87,15 +88,15 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let displacement = files.shadowed_override_warning(target);
     let is_read = displacement.is_none() && unmanaged::is_override_read(seen, &meant);
     CONSOLE.warn(displacement.clone());
-    CONSOLE.warn(unmanaged::unnamed_in_profiles(&plan));
+    CONSOLE.warn(unmanaged::unplaced_profile_services_warning(&plan));
     if compose.hashes_dependencies {
         plan_dependent_recreations(&mut plan, &meant);
     }
 
-    output.table(&report::table(&plan))?;
+    output.table(&report::placement_table(&plan))?;
     output.lines(&notes::plan_notes(&plan, &facts.source.command_line()))?;
     for change in &moved {
-        output.lines(&home::report(change, &facts.cluster.instances))?;
+        output.lines(&home::home_change_lines(change, &facts.cluster.instances))?;
     }
     output.lines(&report::next_steps(&plan, &facts.source, is_read))?;
     let mut services = project.services.keys();
@@ -105,7 +106,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
              above",
         ));
     }
-    let unplanned = unmanaged::unplanned_data(&plan, seen);
+    let unplanned = unmanaged::unplanned_stateful_services(&plan, seen);
     if is_read || is_passed || unplanned.is_empty() {
         return Ok(Exit::Ok);
     }
@@ -155,6 +156,6 @@ async fn remove_override(source: &ProjectSource, output: &mut Output) -> Result<
                     .fix("to run it on this host, copy its data first")]);
         }
     }
-    output.lines(&report::after_removal(source))?;
+    output.lines(&report::next_steps_after_removal(source))?;
     Ok(Exit::Ok)
 }

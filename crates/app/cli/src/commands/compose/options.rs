@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use compose::{
-    invocation::{Invocation, Requested},
+    invocation::{Invocation, ServiceSelection},
     options::DeployOptions,
 };
 
@@ -46,11 +46,11 @@ pub(in crate::commands) struct ProjectOptions {
 
 impl ProjectOptions {
     /// Adds these flags to the other `options` of a command.
-    pub(in crate::commands) fn invocation(&self, options: DeployOptions) -> Invocation {
+    pub(in crate::commands) fn to_invocation(&self, options: DeployOptions) -> Invocation {
         Invocation {
             services: match self.services.is_empty() && !self.none {
-                true => Requested::Previous,
-                false => Requested::Named(self.services.clone()),
+                true => ServiceSelection::Previous,
+                false => ServiceSelection::Named(self.services.clone()),
             },
             http: self.http.clone(),
             files: self.file.clone(),

@@ -9,7 +9,7 @@ use sys::text::format_list;
 use crate::terminal::table::Table;
 
 /// Shows where each service runs.
-pub(in crate::commands) fn table(plan: &Plan<'_>) -> Table {
+pub(in crate::commands) fn placement_table(plan: &Plan<'_>) -> Table {
     let mut table = Table::new(["SERVICE", "HERE", "OTHER HOSTS"]);
     for name in plan.project.services.keys() {
         let role = match (
@@ -44,11 +44,11 @@ pub(super) fn next_steps(plan: &Plan<'_>, source: &ProjectSource, is_read: bool)
     let mut flagged = Vec::new();
     if is_read && !files.has_default_override() {
         if files.selection == FileSelection::Flags {
-            flagged = files.with(&target.path);
+            flagged = files.user_files_with(&target.path);
         }
         lines.push(format!("Wrote {path}. Apply it:"));
     } else {
-        flagged = files.with(&target.path);
+        flagged = files.user_files_with(&target.path);
         let listed = Vec::from_iter(flagged.iter().map(|path| path.display().to_string()));
         lines.extend([
             format!(
@@ -73,10 +73,10 @@ pub(super) fn next_steps(plan: &Plan<'_>, source: &ProjectSource, is_read: bool)
     lines
 }
 
-pub(super) fn after_removal(source: &ProjectSource) -> Vec<String> {
+pub(super) fn next_steps_after_removal(source: &ProjectSource) -> Vec<String> {
     let (target, files) = (&source.target, &source.files);
     let mut lines = vec![format!("Removed {}.", target.path.display())];
-    if files.is_listed(target) {
+    if files.is_in_compose_file_variable(target) {
         lines.push("Remove it from COMPOSE_FILE too.".to_owned());
     }
     let command = source.compose.command_line(files.explicit_files());

@@ -16,7 +16,7 @@ use problem::{Error, Exit};
 pub(super) use self::stage::{StageOptions, run_stage};
 use self::{
     progress::ProgressPrinter,
-    signals::{Interruption, interruptible},
+    signals::{InterruptState, run_interruptible},
 };
 use super::{compose::ProjectOptions, release_options::ReleaseOptions};
 use crate::terminal::Output;
@@ -31,10 +31,10 @@ pub struct Options {
 }
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let (progress, interruption) = (ProgressPrinter::new(output), Interruption::default());
+    let (progress, interruption) = (ProgressPrinter::new(output), InterruptState::default());
     let invocation = options
         .project
-        .invocation(options.release.to_deploy_options());
+        .to_invocation(options.release.to_deploy_options());
     let connection = &options.project.connection;
     let deploy = Box::pin(phases::deploy(
         &invocation,
@@ -42,5 +42,5 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         &progress,
         &interruption,
     ));
-    interruptible(deploy, &progress, &interruption).await
+    run_interruptible(deploy, &progress, &interruption).await
 }

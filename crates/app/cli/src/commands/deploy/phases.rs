@@ -9,7 +9,7 @@ use std::{
 use compose::{
     deploy::{
         Changes, DockerEngine, Release, Rollout, Step,
-        effects::{ActionOutcome, ONLY_TASK, Progress as _},
+        effects::{ActionOutcome, Progress as _, SINGLE_TASK_NUMBER},
         images, inspect, lock, snapshots,
     },
     engine::{self, image},
@@ -27,28 +27,30 @@ use problem::{Error, Exit};
 use sys::text::format_list;
 use tokio::time::sleep;
 
-use super::{progress::ProgressPrinter, report, signals::Interruption};
+use super::{progress::ProgressPrinter, report, signals::InterruptState};
 use crate::{
     api_client::{address::Connection, agent::AgentClient, rollout::RolloutAgent},
-    commands::{compose::report as compose_report, home, local_host::CONSOLE, step_log::Outcome},
+    commands::{
+        compose::report as compose_report, home, local_host::CONSOLE, step_log::DeployOutcome,
+    },
 };
 
 pub(super) async fn deploy(
     invocation: &Invocation,
     connection: &Connection,
     progress: &ProgressPrinter<'_>,
-    interruption: &Interruption,
+    interruption: &InterruptState,
 ) -> Result<Exit, Error> {
     let options = &invocation.options;
     let (source, _lock) = lock_project(invocation, progress).await?;
     let facts = PlanInputs::gather(source, invocation, connection, CONSOLE).await?;
     let (source, stage) = (&facts.source, invocation.stage());
-    facts.require_locks()?;
+    facts.require_deploy_support()?;
     // Skip the commit if `sidecar up` sent the files: the host's checkout says nothing about them.
     let commit = source
         .sent
         .is_none()
-        .then(|| git::commit(&source.files.absolute_directory()));
+        .then(|| git::current_commit(&source.files.absolute_directory()));
     let mut plan = facts.plan(invocation)?;
     // This deploy passes the override file to Compose itself, and the new containers will show
     // that. Mark it, so that the next `sidecar compose` does not conclude that the user passes the
@@ -61,48 +63,49 @@ pub(super) async fn deploy(
             Ok(image::ensure_exists(&source.docker).await?)
         }
     };
-    let ((draft, meant), ()) = tokio::try_join!(facts.draft(&mut plan), provide_image)?;
+    let ((draft, meant), ()) =
+        tokio::try_join!(facts.draft_override_file(&mut plan), provide_image)?;
     let release = Release {
         plan: &plan,
         project: &meant,
     };
-    let engine = source.engine(draft.path());
+    let engine = source.docker_engine(draft.path());
     // When `sidecar up` runs this deploy as one of its stages, it has already run these checks on
     // all hosts and printed the warnings.
     if stage.is_none() {
-        check_services(&release, options)?;
+        validate_service_selection(&release, options)?;
         images::build_and_pull(&engine, &release, options, progress, CONSOLE).await?;
-        image_check::enforce(&source.docker, &plan, |_| true, options, CONSOLE).await?;
+        image_check::enforce_data_paths(&source.docker, &plan, |_| true, options, CONSOLE).await?;
     }
     let mut changes = inspect::collect_changes(&engine, &release, options).await?;
     changes
         .outdated
         .extend(stage.iter().flat_map(|stage| stage.restarted.clone()));
     changes.stage = stage.cloned();
-    let steps = release.steps(&mut changes);
+    let steps = release.plan_steps(&mut changes);
     if stage.is_none() {
         print_plan(&release, &changes, source, invocation, progress);
     }
     if options.dry_run {
         let built = images::services_to_build(&release, options);
         let pulled = images::services_to_pull(&engine, &release, options).await;
-        progress.lines(&report::plan(&release, &steps, &built, &pulled));
+        progress.print_lines(&report::dry_run_lines(&release, &steps, &built, &pulled));
         return Ok(Exit::Ok);
     }
     if stage.is_none() {
-        for (_, text) in StopFirst::summaries(&release.stop_first_services(&steps)) {
+        for (_, text) in StopFirst::summarize_by_reason(&release.stop_first_services(&steps)) {
             progress.note(&text);
         }
     }
     for change in facts.commit(&plan, draft, connection).await? {
         // `sidecar up` has reported the home of a service that it moves.
         let mut moving = stage.iter().flat_map(|stage| &stage.moving);
-        if !moving.any(|name| release.qualified(name) == change.service) {
-            progress.lines(&home::report(&change, &facts.cluster.instances));
+        if !moving.any(|name| release.qualified_name(name) == change.service) {
+            progress.print_lines(&home::home_change_lines(&change, &facts.cluster.instances));
         }
     }
-    if source.target.previous.is_none() && source.files.needs_flag(&source.target) {
-        progress.lines(&[report::unread_override_notice(&source.target)]);
+    if source.target.previous.is_none() && source.files.needs_file_flag(&source.target) {
+        progress.print_lines(&[report::unread_override_notice(&source.target)]);
     }
 
     let project = &source.project.name;
@@ -129,7 +132,7 @@ pub(super) async fn deploy(
     interruption.has_begun_steps.set(true);
     let rollout = Rollout {
         release,
-        engine: &source.engine(&source.target.path),
+        engine: &source.docker_engine(&source.target.path),
         agent: &RolloutAgent {
             api: &AgentClient::from_connection(connection)?,
             hostname: &facts.cluster.hostname,
@@ -155,17 +158,17 @@ fn print_plan(
     progress: &ProgressPrinter<'_>,
 ) {
     CONSOLE.warn(notes::deploy_warnings(release, changes));
-    CONSOLE.warn(report::unplaced_warning(
+    CONSOLE.warn(report::unplaced_services_warning(
         release,
         &source
             .compose
             .sidecar_command_line("deploy", source.files.explicit_files()),
     ));
-    if invocation.options.dry_run || !invocation.is_repetition() {
-        progress.table(&compose_report::table(release.plan));
-        progress.lines(&notes::plan_notes(release.plan, &source.command_line()));
+    if invocation.options.dry_run || !invocation.repeats_previous_placement() {
+        progress.print_table(&compose_report::placement_table(release.plan));
+        progress.print_lines(&notes::plan_notes(release.plan, &source.command_line()));
     } else {
-        progress.lines(&notes::recurring_notes(release.plan));
+        progress.print_lines(&notes::recurring_notes(release.plan));
     }
 }
 
@@ -178,7 +181,7 @@ async fn roll_out(
 ) -> Result<Exit, Error> {
     let (release, docker) = (&rollout.release, &facts.source.docker);
     let outcome = rollout.run(steps).await;
-    progress.finish(Outcome::from_result(&outcome));
+    progress.finish(DeployOutcome::from_result(&outcome));
     if !steps.is_empty() {
         // Preserve the containers' images now: the user may run their own build before the next
         // deploy.
@@ -188,7 +191,11 @@ async fn roll_out(
     let is_whole = rollout.changes.borrow().stage.is_none();
     let Err(error) = outcome else {
         if is_whole {
-            progress.lines(&[report::summary(release, steps, progress.began.elapsed())]);
+            progress.print_lines(&[report::summary_line(
+                release,
+                steps,
+                progress.began.elapsed(),
+            )]);
         }
         return Ok(if rollout.is_unconfirmed.get() {
             Exit::Unrouted
@@ -209,7 +216,7 @@ async fn roll_out(
                 .map(|all| all.instances)
                 .unwrap_or_default();
 
-            progress.table(&report::versions_table(
+            progress.print_table(&report::versions_table(
                 release,
                 &containers,
                 &rollout.changes.borrow().outdated,
@@ -218,14 +225,14 @@ async fn roll_out(
         }
     }
     if error.exit == Exit::Unhealthy && is_whole {
-        progress.lines(&[report::PLAIN_UP_WARNING.to_owned()]);
+        progress.print_lines(&[report::COMPOSE_UP_WARNING.to_owned()]);
     }
     Err(error)
 }
 
 /// Rejects removing a service's last instance without `--remove-orphans`, and recreating a service
 /// that this host does not run.
-fn check_services(release: &Release<'_>, options: &DeployOptions) -> Result<(), Error> {
+fn validate_service_selection(release: &Release<'_>, options: &DeployOptions) -> Result<(), Error> {
     let abandoned = release.abandoned_services();
     if !abandoned.is_empty() && !options.remove_orphans {
         return Err(Error::new(
@@ -257,12 +264,12 @@ async fn lock_project(
         return Ok((source, lock));
     }
     progress.begin(
-        ONLY_TASK,
+        SINGLE_TASK_NUMBER,
         &source.project.name,
         "wait for another deploy on this host",
     );
     progress.detail(
-        ONLY_TASK,
+        SINGLE_TASK_NUMBER,
         &format!("to find its process, run `ss -xp | grep {name}`"),
     );
     let lock = loop {
@@ -271,7 +278,7 @@ async fn lock_project(
             break lock;
         }
     };
-    progress.end(ONLY_TASK, ActionOutcome::Done);
+    progress.end(SINGLE_TASK_NUMBER, ActionOutcome::Done);
     // Read the project again: the other deploy has rewritten the override file.
     Ok((ProjectSource::find(invocation).await?, lock))
 }

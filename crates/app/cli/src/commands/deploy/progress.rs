@@ -7,12 +7,12 @@ use std::{cell::RefCell, convert::Infallible, time::Duration};
 
 use compose::{
     deploy::effects::{ActionOutcome, Progress},
-    output::{self, StepStatus, WARNING},
+    output::{self, StepStatus, WARNING_PREFIX},
 };
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    commands::step_log::{self, Outcome},
+    commands::step_log::{self, DeployOutcome},
     terminal::{
         output::Output,
         table::Table,
@@ -90,7 +90,7 @@ impl Progress for ProgressPrinter<'_> {
     }
 
     fn warn(&self, text: &str) {
-        self.print(&format!("{WARNING}{text}"));
+        self.print(&format!("{WARNING_PREFIX}{text}"));
     }
 
     fn note(&self, text: &str) {
@@ -109,11 +109,11 @@ impl<'a> ProgressPrinter<'a> {
         let is_live = output.can_redraw();
         Self {
             log: Some(step_log::open()),
-            ..Self::for_up(output, is_live)
+            ..Self::for_sidecar_up(output, is_live)
         }
     }
 
-    pub(super) fn for_up(output: &'a mut Output, is_live: bool) -> Self {
+    pub(super) fn for_sidecar_up(output: &'a mut Output, is_live: bool) -> Self {
         Self {
             output: RefCell::new(output),
             log: None,
@@ -124,7 +124,7 @@ impl<'a> ProgressPrinter<'a> {
     }
 
     /// Marks the unfinished actions as failed, and prints the final state of the steps.
-    pub(super) fn finish(&self, outcome: Outcome) {
+    pub(super) fn finish(&self, outcome: DeployOutcome) {
         let tasks = Vec::from_iter(self.actions.borrow().iter().map(|action| action.task));
         for task in tasks {
             self.end(task, ActionOutcome::Failed);
@@ -138,21 +138,21 @@ impl<'a> ProgressPrinter<'a> {
         let line = printable_message(line);
         match self.log {
             Some(_) => step_log::print("", &line),
-            None => self.lines(&[line]),
+            None => self.print_lines(&[line]),
         }
     }
 
     /// Prints lines whose control characters have already been removed.
-    pub(super) fn lines(&self, lines: &[String]) {
+    pub(super) fn print_lines(&self, lines: &[String]) {
         let _ = self.output.borrow_mut().lines(lines);
     }
 
-    pub(super) fn table(&self, table: &Table) {
+    pub(super) fn print_table(&self, table: &Table) {
         let _ = self.output.borrow_mut().table(table);
     }
 
     /// Periodically prints progress lines for the running actions. Never returns.
-    pub(super) async fn refresh(&self) -> Infallible {
+    pub(super) async fn print_progress_forever(&self) -> Infallible {
         let interval = if self.is_live {
             Duration::ZERO
         } else {
@@ -161,7 +161,7 @@ impl<'a> ProgressPrinter<'a> {
         loop {
             sleep(REFRESH_INTERVAL).await;
             for action in self.actions.borrow_mut().iter_mut() {
-                let text = action.with_detail();
+                let text = action.text_with_detail();
                 if action.reminder.0 != text && action.reminder.1.elapsed() >= interval {
                     self.print(&output::format_step(
                         StepStatus::Running,
@@ -176,7 +176,7 @@ impl<'a> ProgressPrinter<'a> {
 }
 
 impl Action {
-    fn with_detail(&self) -> String {
+    fn text_with_detail(&self) -> String {
         if self.detail.is_empty() {
             self.text.clone()
         } else {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use api::schema::Instance;
 use compose::{
     compose_cli::OverrideFile,
-    deploy::{Release, Replacement, Step, Strategy, release::services_of},
+    deploy::{Release, Replacement, Step, Strategy, release::format_service_names},
     project::LocalContainer,
 };
 use problem::Problem;
@@ -15,13 +15,13 @@ use crate::terminal::{table::Table, text::printable_message};
 
 /// Warning after a failed deploy: the files and built images are those of the failed version,
 /// whichever containers are running.
-pub(super) const PLAIN_UP_WARNING: &str =
+pub(super) const COMPOSE_UP_WARNING: &str =
     "Do not run a plain `docker compose up` now: it would install the failed version.";
 
 /// Returns a warning about services that no host runs. `command` is the current command with its
 /// flags.
-pub(super) fn unplaced_warning(release: &Release<'_>, command: &str) -> Option<Problem> {
-    let unplaced = Some(release.plan.unplaced()).filter(|names| !names.is_empty())?;
+pub(super) fn unplaced_services_warning(release: &Release<'_>, command: &str) -> Option<Problem> {
+    let unplaced = Some(release.plan.unplaced_services()).filter(|names| !names.is_empty())?;
     let problem = Problem::warning(
         "compose",
         format!("no host runs {}", format_list(&unplaced)),
@@ -66,7 +66,7 @@ pub(super) fn unread_override_notice(target: &OverrideFile) -> String {
 }
 
 /// The output of `--dry-run`.
-pub(super) fn plan(
+pub(super) fn dry_run_lines(
     release: &Release<'_>,
     steps: &[Step<'_>],
     built: &[&str],
@@ -83,13 +83,13 @@ pub(super) fn plan(
     }
     actions.extend(steps.iter().map(|step| {
         match step {
-            Step::Start(services) => format!("start {}", release.subject(services)),
+            Step::Start(services) => format!("start {}", release.progress_label(services)),
             Step::Check(services) => format!("wait for {} to become healthy", services.join(", ")),
             Step::Retire(service) => format!("stop {service}"),
             Step::Job(job) => format!("run {job}"),
             Step::Replace(replacements) => replacements
                 .iter()
-                .map(replacement)
+                .map(describe_replacement)
                 .collect::<Vec<_>>()
                 .join("\n    and "),
             Step::Remove { service, kept: 0 }
@@ -107,7 +107,7 @@ pub(super) fn plan(
         }
     }));
     if actions.is_empty() {
-        return vec![summary(release, steps, Duration::ZERO)];
+        return vec![summary_line(release, steps, Duration::ZERO)];
     }
     let numbered = actions
         .iter()
@@ -121,7 +121,7 @@ pub(super) fn plan(
         .collect()
 }
 
-fn replacement(Replacement { services, strategy }: &Replacement<'_>) -> String {
+fn describe_replacement(Replacement { services, strategy }: &Replacement<'_>) -> String {
     let services = services.join(", ");
     match strategy {
         Strategy::StartFirst => {
@@ -137,7 +137,7 @@ fn replacement(Replacement { services, strategy }: &Replacement<'_>) -> String {
     }
 }
 
-pub(super) fn summary(release: &Release<'_>, steps: &[Step<'_>], time: Duration) -> String {
+pub(super) fn summary_line(release: &Release<'_>, steps: &[Step<'_>], time: Duration) -> String {
     let (project, host) = (&release.project.name, &release.plan.cluster.hostname);
     printable_message(&match steps.is_empty() {
         true => format!("{project} is up to date on {host}."),
@@ -166,8 +166,8 @@ pub(super) fn direct_callers_warning(
     }
     let what = format!(
         "{} may still connect to the old IP address of {}",
-        services_of(&left),
-        services_of(&new)
+        format_service_names(&left),
+        format_service_names(&new)
     );
     let problem = Problem::warning("compose", what).because(
         "containers that plain `docker compose` started connect directly, not through sidecar",
@@ -202,7 +202,7 @@ pub(super) fn versions_table(
         Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" ")
     };
     for name in release.services().filter(|name| release.is_local(name)) {
-        let (qualified, host) = (release.qualified(name), &release.plan.cluster.hostname);
+        let (qualified, host) = (release.qualified_name(name), &release.plan.cluster.hostname);
         let (mut here, mut elsewhere) = (BTreeSet::new(), BTreeSet::new());
         here.extend(
             containers

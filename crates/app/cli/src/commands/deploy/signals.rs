@@ -8,11 +8,11 @@ use problem::{Error, Exit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::progress::ProgressPrinter;
-use crate::commands::step_log::Outcome;
+use crate::commands::step_log::DeployOutcome;
 
 /// The state that determines the effect of Ctrl-C or SIGTERM.
 #[derive(Debug, Default)]
-pub(super) struct Interruption {
+pub(super) struct InterruptState {
     /// Whether the rollout has begun. Until then no container is touched, so a signal exits at
     /// once.
     pub(super) has_begun_steps: Cell<bool>,
@@ -23,10 +23,10 @@ pub(super) struct Interruption {
     pub(super) is_remote: bool,
 }
 
-pub(super) async fn interruptible(
+pub(super) async fn run_interruptible(
     mut deploy: LocalBoxFuture<'_, Result<Exit, Error>>,
     progress: &ProgressPrinter<'_>,
-    interruption: &Interruption,
+    interruption: &InterruptState,
 ) -> Result<Exit, Error> {
     let listen = |kind| {
         signal(kind).map_err(|error| Error::msg(format!("cannot install signal handlers: {error}")))
@@ -41,7 +41,7 @@ pub(super) async fn interruptible(
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
             outcome = &mut deploy => break outcome,
-            never = progress.refresh() => match never {},
+            never = progress.print_progress_forever() => match never {},
         }
         if !interruption.has_begun_steps.get() {
             break Err(Error::msg("interrupted; no container was changed"));
@@ -56,6 +56,6 @@ pub(super) async fn interruptible(
         }
         interruption.is_requested.set(true);
     };
-    progress.finish(Outcome::from_result(&outcome));
+    progress.finish(DeployOutcome::from_result(&outcome));
     outcome
 }

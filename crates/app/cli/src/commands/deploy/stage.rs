@@ -4,7 +4,7 @@
 use std::{cell::RefCell, io, path::PathBuf, rc::Rc};
 
 use clap::Args;
-use compose::invocation::{Invocation, Requested};
+use compose::invocation::{Invocation, ServiceSelection};
 use multi_host::{
     session::{ChildRequest, preflight},
     transport::Frame,
@@ -14,7 +14,7 @@ use problem::{Error, Exit};
 use super::{
     phases,
     progress::ProgressPrinter,
-    signals::{Interruption, interruptible},
+    signals::{InterruptState, run_interruptible},
 };
 use crate::{api_client::address::Connection, commands::local_host::CONSOLE, terminal::Output};
 
@@ -30,18 +30,18 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         request,
         answers,
         has_terminal,
-    } = Frame::read(&mut io::stdin())?.message()?;
+    } = Frame::read(&mut io::stdin())?.into_message()?;
     let answers = Rc::new(RefCell::new(answers));
     let mut output = Output::stderr();
-    let progress = ProgressPrinter::for_up(&mut output, has_terminal);
-    let interruption = Interruption {
+    let progress = ProgressPrinter::for_sidecar_up(&mut output, has_terminal);
+    let interruption = InterruptState {
         is_remote: true,
-        ..Interruption::default()
+        ..InterruptState::default()
     };
     let task = async {
         let mut invocation = Invocation {
             options: request.options()?,
-            services: Requested::Stage(request.stage),
+            services: ServiceSelection::Stage(request.stage),
             answers: answers.clone(),
             ..Invocation::default()
         };
@@ -56,7 +56,7 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
             }
         }
     };
-    let answer = match interruptible(Box::pin(task), &progress, &interruption).await {
+    let answer = match run_interruptible(Box::pin(task), &progress, &interruption).await {
         // The preflight checks have already written their responses.
         Ok(Exit::Ok) if args.scratch.is_some() => return Ok(Exit::Ok),
         Ok(Exit::Ok) => Frame::from_message(&*answers.borrow()),

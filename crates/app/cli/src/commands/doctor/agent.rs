@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Maximum number of ports with a warning about refused clients.
-const REFUSING_PORTS_MAX: usize = 8;
+const REJECTION_WARNINGS_MAX: usize = 8;
 
 /// The API responses of a running agent; all are empty if it rejects the requests.
 #[derive(Debug, Default)]
@@ -34,7 +34,9 @@ pub(super) struct RunningAgent {
 }
 
 /// Returns the findings, and the agent's API responses if one is running.
-pub(super) async fn diagnose(agent: &AgentClient) -> (Vec<Finding>, Option<RunningAgent>) {
+pub(super) async fn check_running_agent(
+    agent: &AgentClient,
+) -> (Vec<Finding>, Option<RunningAgent>) {
     let documents = tokio::try_join!(agent.overview(), agent.probed_local_status());
     let (overview, local): (Overview, Local) = match documents {
         Ok(documents) => documents,
@@ -44,14 +46,14 @@ pub(super) async fn diagnose(agent: &AgentClient) -> (Vec<Finding>, Option<Runni
             let has_answered = match failure.exit {
                 Exit::Unreachable => false,
                 Exit::Refused => true,
-                _ => !is_other_program(&agent.endpoint),
+                _ => !is_api_port_used_by_other_process(&agent.endpoint),
             };
             let finding = Finding::from(*failure.problem);
             return (vec![finding], has_answered.then(RunningAgent::default));
         }
     };
     let is_here = agent.endpoint.is_this_host();
-    let mut problems = problems(&overview, &local);
+    let mut problems = reported_problems(&overview, &local);
     if let Some(guest) = &overview.guest {
         let findings = guest_findings(&overview.hostname, guest, problems);
         let settings = None;
@@ -67,7 +69,7 @@ pub(super) async fn diagnose(agent: &AgentClient) -> (Vec<Finding>, Option<Runni
     problems.extend(rejected_client_warnings(agent).await);
     problems.extend(status::cluster_warning(agent).await);
     if is_here {
-        taken_ports::name_owners(agent, &mut problems).await;
+        taken_ports::add_port_owners(agent, &mut problems).await;
         problems.extend((overview.status.encrypted == Some(false)).then(plain_text_warning));
     }
     let has_failed = |step: &str| {
@@ -76,13 +78,13 @@ pub(super) async fn diagnose(agent: &AgentClient) -> (Vec<Finding>, Option<Runni
             .filter(|problem| problem.severity == Severity::Failed);
         failures.any(|problem| problem.part == step)
     };
-    let mut findings = vec![readiness(agent, &overview)];
+    let mut findings = vec![readiness_finding(agent, &overview)];
     // Show no OK lines for an older agent, which does not report all failures.
     let facts = overview
         .status
         .problems
         .into_iter()
-        .flat_map(|_| ok_lines(&overview, &local));
+        .flat_map(|_| component_ok_lines(&overview, &local));
     let facts = facts.filter(|(step, _)| !has_failed(step));
     findings.extend(facts.map(|(step, what)| Finding::ok(step, what)));
     findings.extend(problems.into_iter().map(Finding::from));
@@ -109,7 +111,7 @@ async fn rejected_client_warnings(agent: &AgentClient) -> Vec<Problem> {
     let all = agent.routes().await.unwrap_or_default();
     let routes = all.routes.iter().chain(&all.udp_routes);
     let warnings = routes.filter_map(|route| rejected_clients_warning(route, &proxy));
-    warnings.take(REFUSING_PORTS_MAX).collect()
+    warnings.take(REJECTION_WARNINGS_MAX).collect()
 }
 
 /// Returns the findings for a running `sidecar connect`: the cluster member that it uses, its
@@ -148,7 +150,7 @@ fn guest_findings(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Ve
 
 /// Returns the agent's registered problems. An older agent has no problem registry, and reports one
 /// sentence per failure.
-fn problems(overview: &Overview, local: &Local) -> Vec<Problem> {
+fn reported_problems(overview: &Overview, local: &Local) -> Vec<Problem> {
     if overview.status.problems.is_some() {
         return local.problems.clone();
     }
@@ -170,12 +172,14 @@ fn problems(overview: &Overview, local: &Local) -> Vec<Problem> {
 }
 
 /// Whether a process other than an agent listens at the API's address on this host.
-fn is_other_program(place: &AgentEndpoint) -> bool {
+fn is_api_port_used_by_other_process(place: &AgentEndpoint) -> bool {
     let Ok(ip) = place.address.host.parse() else {
         return false;
     };
     let address = SocketAddr::new(ip, place.address.port);
-    let owner = place.is_this_host().then(|| AgentPort::Api.owner(address));
+    let owner = place
+        .is_this_host()
+        .then(|| AgentPort::Api.find_owner(address));
     owner
         .flatten()
         .is_some_and(|owner| !owner.name.starts_with("sidecar"))
@@ -187,7 +191,7 @@ fn plain_text_warning() -> Problem {
         .run(JOIN_TOKEN_COMMAND)
 }
 
-fn readiness(agent: &AgentClient, overview: &Overview) -> Finding {
+fn readiness_finding(agent: &AgentClient, overview: &Overview) -> Finding {
     let (host, place) = (&overview.hostname, &agent.endpoint);
     let version = match overview.agent_version.as_str() {
         // Releases up to 0.3.0 all report version 0.1.0.
@@ -208,7 +212,7 @@ fn readiness(agent: &AgentClient, overview: &Overview) -> Finding {
 }
 
 /// Returns the OK line of each component, to be shown if that component has no failure.
-fn ok_lines<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)> {
+fn component_ok_lines<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)> {
     let mut facts = vec![(
         "clock",
         "this host's clock agrees with the cluster".to_owned(),
@@ -259,7 +263,7 @@ fn ok_lines<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, Strin
             format!("the data plane is {plane}{}", envoys.unwrap_or_default()),
         ));
     } else {
-        facts.push(("bind-ip", super::host::NO_PLANE.to_owned()));
+        facts.push(("bind-ip", super::host::NO_DATA_PLANE_TEXT.to_owned()));
     }
     let dns = local.dns.as_ref().and_then(|dns| dns.listening);
     facts.extend(dns.map(|address| ("dns", format!("the DNS server listens on {address}"))));

@@ -6,7 +6,7 @@ use config::Config;
 use problem::Problem;
 
 /// Returns `None` unless the agent is known to have its own network namespace.
-pub(super) fn diagnose(config: &Config, is_elsewhere: bool) -> Option<Problem> {
+pub(super) fn check_host_networking(config: &Config, is_elsewhere: bool) -> Option<Problem> {
     if !is_elsewhere && !is_in_container_netns() {
         return None;
     }
@@ -27,12 +27,12 @@ pub(super) fn diagnose(config: &Config, is_elsewhere: bool) -> Option<Problem> {
 /// Returns whether this process runs in a container with its own network namespace.
 fn is_in_container_netns() -> bool {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    is_named_by_engine(&sys::hostname(), &mounts)
+    is_hostname_container_id(&sys::hostname(), &mounts)
 }
 
 /// Returns whether the hostname is the start of the container's ID. Docker and Podman choose such
 /// hostnames, except with `--network host`, which keeps the name of the host.
-fn is_named_by_engine(hostname: &str, mounts: &str) -> bool {
+fn is_hostname_container_id(hostname: &str, mounts: &str) -> bool {
     hostname.len() == 12
         && sys::process::container::id_from_mountinfo(mounts)
             .is_some_and(|id| id.starts_with(hostname))
@@ -49,9 +49,9 @@ mod tests {
             "700 699 0:50 / /proc rw - proc proc rw\n\
              710 699 254:1 /lib/docker/containers/{id}/hostname /etc/hostname rw - ext4 /dev/vda rw\n"
         );
-        assert!(is_named_by_engine("5f0c3a9e1b22", &mounts));
+        assert!(is_hostname_container_id("5f0c3a9e1b22", &mounts));
         // In a container with the host's network, and on the host itself.
-        assert!(!is_named_by_engine("web-01", &mounts));
-        assert!(!is_named_by_engine("5f0c3a9e1b22", ""));
+        assert!(!is_hostname_container_id("web-01", &mounts));
+        assert!(!is_hostname_container_id("5f0c3a9e1b22", ""));
     }
 }

@@ -3,39 +3,44 @@
 
 use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
-use config::{Config, service::PART};
+use config::{Config, service::PROBLEM_COMPONENT};
 use keys::key_file::{self, GossipKeys};
 use problem::{Finding, Problem, shell_quote};
 
 use crate::packaged::SETTINGS_FILE;
 
-pub(super) async fn diagnose(config: &Config, is_running: bool) -> Vec<Finding> {
+pub(super) async fn check_secret_files(config: &Config, is_running: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let GossipKeys::File(path) = &config.gossip_security.keys {
-        findings.push(keys(path, is_running).await.unwrap_or_else(Finding::from));
+        findings.push(
+            check_key_file(path, is_running)
+                .await
+                .unwrap_or_else(Finding::from),
+        );
     }
-    findings.extend(settings(Path::new(SETTINGS_FILE)).map(Finding::from));
+    findings.extend(check_settings_file_mode(Path::new(SETTINGS_FILE)).map(Finding::from));
     findings
 }
 
-async fn keys(path: &Path, is_running: bool) -> Result<Finding, Problem> {
+async fn check_key_file(path: &Path, is_running: bool) -> Result<Finding, Problem> {
     if !is_running {
         key_file::load_file(path).await?;
     }
     // Container engines mount secrets readable by all users of the container.
-    let problem = too_open("keys", path, 0o007).filter(|_| !path.starts_with("/run/secrets"));
+    let problem =
+        permissive_mode_warning("keys", path, 0o007).filter(|_| !path.starts_with("/run/secrets"));
     let what = format!("the gossip keys are in {}", path.display());
     problem.map_or_else(|| Ok(Finding::ok("keys", what)), Err)
 }
 
 /// Warns if the settings file, which may hold the join line, is more permissive than the packaged
 /// mode 600.
-fn settings(path: &Path) -> Option<Problem> {
-    too_open(PART, path, !0o600).map(Problem::into_warning)
+fn check_settings_file_mode(path: &Path) -> Option<Problem> {
+    permissive_mode_warning(PROBLEM_COMPONENT, path, !0o600).map(Problem::into_warning)
 }
 
 /// Returns a problem if the file's mode has any of the bits in `permissions`.
-fn too_open(part: &str, path: &Path, permissions: u32) -> Option<Problem> {
+fn permissive_mode_warning(part: &str, path: &Path, permissions: u32) -> Option<Problem> {
     let mode = std::fs::metadata(path).ok()?.permissions().mode() & 0o777;
     let path = path.to_string_lossy();
     (mode & permissions != 0).then(|| {
@@ -54,8 +59,12 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         for (mode, is_reported) in [(0o600, false), (0o400, false), (0o640, true), (0o644, true)] {
             std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
-            assert_eq!(settings(file.path()).is_some(), is_reported, "{mode:o}");
+            assert_eq!(
+                check_settings_file_mode(file.path()).is_some(),
+                is_reported,
+                "{mode:o}"
+            );
         }
-        assert_eq!(settings(Path::new("/no/such/file")), None);
+        assert_eq!(check_settings_file_mode(Path::new("/no/such/file")), None);
     }
 }

@@ -19,10 +19,10 @@ use net::{
     interfaces::{Interface, Reachability, interfaces, reachability},
     linux::{
         bridge_client::BridgeClient,
-        netlink::IPV4,
+        netlink::AF_INET,
         nft::{
-            batch::INET,
-            chains::{self, BaseChain, LOCAL_IN},
+            batch::NFPROTO_INET,
+            chains::{self, BaseChain, NF_INET_LOCAL_IN},
         },
     },
     resolver::Resolver,
@@ -38,23 +38,23 @@ const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
 /// and Linux retransmits after 1 s and 3 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum numbers of tested networks and service ports.
-const NETWORKS_MAX: usize = 16;
-const PORTS_MAX: usize = 16;
+const TESTED_NETWORKS_MAX: usize = 16;
+const TESTED_PORTS_MAX: usize = 16;
 
 /// Link type of the interfaces that containers attach to.
-const BRIDGE: &str = "bridge";
+const BRIDGE_LINK_TYPE: &str = "bridge";
 /// Docker's default bridge, and the name prefix of its other bridges. The suggested rules match
 /// interfaces, because each new network gets another subnet.
 const DEFAULT_BRIDGE: &str = "docker0";
 const BRIDGE_PREFIX: &str = "br-";
 /// Name prefix of Podman's bridges.
-const PODMAN_PREFIX: &str = "podman";
+const PODMAN_BRIDGE_PREFIX: &str = "podman";
 /// Name prefix of the agent's own nftables tables.
 const OWN_TABLE_PREFIX: &str = "sidecar_";
 
 /// Tests whether containers can reach the service ports. Returns `None` if there is nothing to
 /// test, or this process lacks the privileges.
-pub(super) async fn diagnose(
+pub(super) async fn check_container_firewall(
     config: &Config,
     agent: &AgentClient,
     running: &RunningAgent,
@@ -70,7 +70,9 @@ pub(super) async fn diagnose(
     let routes = agent.routes().await.ok()?;
     let routes = routes.routes.iter();
     let ports = routes.map(|route| route.service_port);
-    let ports = ports.filter(|port| !is_direct(*port)).take(PORTS_MAX);
+    let ports = ports
+        .filter(|port| !is_direct(*port))
+        .take(TESTED_PORTS_MAX);
     let ports: Vec<SocketAddr> = ports.map(|port| (bind_ip, port).into()).collect();
     let open = half_open::probe_all(&ports, CONNECT_TIMEOUT).await;
     if open.is_empty() || bind_ip.is_loopback() {
@@ -78,7 +80,7 @@ pub(super) async fn diagnose(
     }
     let networks = bridge_networks(&config.docker, &Resolver::default(), DOCKER_TIMEOUT).await;
     let all = interfaces();
-    let clients = clients(&networks.ok()?, &all);
+    let clients = bridge_test_clients(&networks.ok()?, &all);
     let tests = clients.into_iter().map(|(subnet, client)| {
         let (open, bridge) = (open.clone(), client.bridge);
         let test = sys::task::spawn_blocking(move || client.probe(open, CONNECT_TIMEOUT));
@@ -109,7 +111,7 @@ pub(super) async fn diagnose(
         "containers in {} cannot connect to services at {bind_ip}",
         dropped.join(", ")
     );
-    let rule = allow_commands(
+    let rule = firewall_allow_commands(
         &input_chains(),
         is_ufw_enabled(),
         &bridge_patterns(&bridges),
@@ -125,7 +127,10 @@ pub(super) async fn diagnose(
 
 /// Returns a simulated container client for each bridge network of this host, paired with the
 /// network's subnet.
-fn clients(networks: &BridgeNetworks, all: &[Interface]) -> Vec<(String, BridgeClient)> {
+fn bridge_test_clients(
+    networks: &BridgeNetworks,
+    all: &[Interface],
+) -> Vec<(String, BridgeClient)> {
     let clients = networks.subnets.iter().filter_map(|subnet| {
         let in_subnet = |ip: &IpAddr| match ip {
             IpAddr::V4(ip) => Some(*ip).filter(|ip| subnet.contains(ip)),
@@ -134,7 +139,7 @@ fn clients(networks: &BridgeNetworks, all: &[Interface]) -> Vec<(String, BridgeC
         // Skip bridges with a physical interface: they lead to other hosts, whose addresses are
         // unknown.
         let mut bridges = all.iter().filter(|bridge| {
-            bridge.kind == BRIDGE
+            bridge.kind == BRIDGE_LINK_TYPE
                 && bridge.is_up
                 && reachability(bridge, all) == Reachability::HostOnly
         });
@@ -154,7 +159,7 @@ fn clients(networks: &BridgeNetworks, all: &[Interface]) -> Vec<(String, BridgeC
         };
         Some((subnet.to_string(), client))
     });
-    clients.take(NETWORKS_MAX).collect()
+    clients.take(TESTED_NETWORKS_MAX).collect()
 }
 
 /// A chain of nf_tables that filters packets to this host.
@@ -167,7 +172,7 @@ struct InputChain {
 
 impl InputChain {
     /// Whether the chain belongs to iptables, which uses nf_tables on current systems.
-    fn is_of_iptables(&self) -> bool {
+    fn belongs_to_iptables(&self) -> bool {
         self.family == "ip" && self.name == "INPUT"
     }
 }
@@ -176,20 +181,20 @@ impl InputChain {
 /// them.
 fn input_chains() -> Vec<InputChain> {
     let mut inputs = Vec::new();
-    let listed = chains::list(&mut |chain| inputs.extend(input_chain(&chain)));
+    let listed = chains::list(&mut |chain| inputs.extend(to_input_chain(&chain)));
     if let Err(error) = listed {
         tracing::debug!(%error, "cannot list the chains of nf_tables");
     }
     inputs
 }
 
-fn input_chain(chain: &BaseChain<'_>) -> Option<InputChain> {
+fn to_input_chain(chain: &BaseChain<'_>) -> Option<InputChain> {
     let family = match chain.family {
-        INET => "inet",
-        IPV4 => "ip",
+        NFPROTO_INET => "inet",
+        AF_INET => "ip",
         _ => return None,
     };
-    let filters_input = chain.chain_type == "filter" && chain.hook == LOCAL_IN;
+    let filters_input = chain.chain_type == "filter" && chain.hook == NF_INET_LOCAL_IN;
     (filters_input && !chain.table.starts_with(OWN_TABLE_PREFIX)).then(|| InputChain {
         family,
         table: chain.table.to_owned(),
@@ -202,7 +207,7 @@ fn input_chain(chain: &BaseChain<'_>) -> Option<InputChain> {
 pub(in crate::commands) fn may_block_containers() -> bool {
     let has_bridge = interfaces()
         .iter()
-        .any(|interface| interface.kind == BRIDGE);
+        .any(|interface| interface.kind == BRIDGE_LINK_TYPE);
     has_bridge && (is_ufw_enabled() || !input_chains().is_empty())
 }
 
@@ -216,8 +221,8 @@ fn is_ufw_enabled() -> bool {
 fn bridge_patterns(bridges: &[&str]) -> Vec<String> {
     let mut patterns = BTreeSet::new();
     for bridge in bridges {
-        if bridge.starts_with(PODMAN_PREFIX) {
-            patterns.insert(format!("{PODMAN_PREFIX}*"));
+        if bridge.starts_with(PODMAN_BRIDGE_PREFIX) {
+            patterns.insert(format!("{PODMAN_BRIDGE_PREFIX}*"));
             continue;
         }
         patterns.extend([DEFAULT_BRIDGE.to_owned(), format!("{BRIDGE_PREFIX}*")]);
@@ -231,7 +236,7 @@ fn bridge_patterns(bridges: &[&str]) -> Vec<String> {
 /// Returns the firewall commands that allow packets to the address `to` from interfaces that match
 /// `patterns` (see [`bridge_patterns`]). Every chain needs a rule, because a packet has to pass all
 /// of them.
-fn allow_commands(
+fn firewall_allow_commands(
     chains: &[InputChain],
     is_ufw: bool,
     patterns: &[String],
@@ -239,7 +244,7 @@ fn allow_commands(
 ) -> String {
     let mut commands = Vec::new();
     // If nf_tables has no chains, assume legacy iptables.
-    let has_iptables = chains.is_empty() || chains.iter().any(InputChain::is_of_iptables);
+    let has_iptables = chains.is_empty() || chains.iter().any(InputChain::belongs_to_iptables);
     for pattern in patterns {
         let name = shell_quote(&pattern.replace('*', "+"));
         if is_ufw {
@@ -250,7 +255,7 @@ fn allow_commands(
             ));
         }
     }
-    for chain in chains.iter().filter(|chain| !chain.is_of_iptables()) {
+    for chain in chains.iter().filter(|chain| !chain.belongs_to_iptables()) {
         let InputChain {
             family,
             table,
@@ -299,7 +304,7 @@ mod tests {
         ] {
             let to = Ipv4Addr::new(192, 168, 168, 168);
             assert_eq!(
-                allow_commands(&chains, is_ufw, &patterns, to),
+                firewall_allow_commands(&chains, is_ufw, &patterns, to),
                 expected,
                 "{chains:?}"
             );
@@ -318,7 +323,7 @@ mod tests {
     #[test]
     fn only_chains_that_filter_input_are_read() {
         let read = |family, table, chain_type, hook| {
-            input_chain(&BaseChain {
+            to_input_chain(&BaseChain {
                 family,
                 table,
                 name: "input",
@@ -326,13 +331,13 @@ mod tests {
                 hook,
             })
         };
-        let input = read(INET, "filter", "filter", LOCAL_IN);
+        let input = read(NFPROTO_INET, "filter", "filter", NF_INET_LOCAL_IN);
         assert_eq!(input, Some(chain("inet", "filter", "input")));
         for (family, table, chain_type, hook) in [
-            (10, "filter", "filter", LOCAL_IN),
-            (INET, "sidecar_7946", "filter", LOCAL_IN),
-            (IPV4, "nat", "nat", LOCAL_IN),
-            (IPV4, "filter", "filter", 2),
+            (10, "filter", "filter", NF_INET_LOCAL_IN),
+            (NFPROTO_INET, "sidecar_7946", "filter", NF_INET_LOCAL_IN),
+            (AF_INET, "nat", "nat", NF_INET_LOCAL_IN),
+            (AF_INET, "filter", "filter", 2),
         ] {
             assert_eq!(read(family, table, chain_type, hook), None);
         }
@@ -350,9 +355,9 @@ mod tests {
         };
         let all = [
             interface(2, "", Some(4), &[]),
-            interface(3, BRIDGE, None, &["172.17.0.1"]),
-            interface(4, BRIDGE, None, &["10.0.0.1"]),
-            interface(5, BRIDGE, None, &["fe80::1", "172.18.0.6"]),
+            interface(3, BRIDGE_LINK_TYPE, None, &["172.17.0.1"]),
+            interface(4, BRIDGE_LINK_TYPE, None, &["10.0.0.1"]),
+            interface(5, BRIDGE_LINK_TYPE, None, &["fe80::1", "172.18.0.6"]),
         ];
         let subnets = [
             "172.17.0.0/16",
@@ -373,6 +378,6 @@ mod tests {
         let first = client(3, "172.17.255.254", 16, "172.17.0.1");
         let second = client(5, "172.18.0.4", 29, "172.18.0.6");
         let expected = [(subnets[0].into(), first), (subnets[2].into(), second)];
-        assert_eq!(clients(&networks, &all), expected);
+        assert_eq!(bridge_test_clients(&networks, &all), expected);
     }
 }

@@ -7,7 +7,7 @@
 use std::{fs, net::IpAddr, time::Duration};
 
 use config::{Config, environment};
-use discovery::docker::{ClientContainer, Gateway, client_containers};
+use discovery::docker::{ClientContainer, GatewayPresence, client_containers};
 use drivers::kinds::DataPlaneKind;
 use problem::{Finding, Mark, Problem, shell_quote};
 
@@ -16,39 +16,46 @@ use crate::api_client::{agent::AgentClient, settings::AgentSettings};
 /// Timeout for requests to the Docker daemon.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of containers with a warning, and of networks in a message.
-const LISTED_MAX: usize = 8;
+const LIST_ITEMS_MAX: usize = 8;
 /// The Docker network that the suggested fix creates.
-const NETWORK: &str = "sidecar-services";
+const SUGGESTED_NETWORK_NAME: &str = "sidecar-services";
 
 /// Returns warnings about this host's containers that have no route to the services, using the
 /// local agent's settings.
-pub(in crate::commands) async fn warnings(agent: &AgentClient) -> Vec<Finding> {
+pub(in crate::commands) async fn gateway_warnings(agent: &AgentClient) -> Vec<Finding> {
     let settings = AgentSettings::fetch(agent).await;
     let Some(config) = settings.and_then(|settings| settings.config(&environment()).ok()) else {
         return Vec::new();
     };
-    let mut findings = diagnose(&config).await;
+    let mut findings = check_container_gateways(&config).await;
     findings.retain(|finding| finding.state != Mark::Ok);
     findings
 }
 
-pub(super) async fn diagnose(config: &Config) -> Vec<Finding> {
+pub(super) async fn check_container_gateways(config: &Config) -> Vec<Finding> {
     let bind_ip = config.bind_ip;
     if config.proxy == DataPlaneKind::None || bind_ip.is_loopback() || bind_ip.is_unspecified() {
         return Vec::new();
     }
-    let clients = client_containers(&config.docker, bind_ip, Gateway::Absent, DOCKER_TIMEOUT).await;
+    let clients = client_containers(
+        &config.docker,
+        bind_ip,
+        GatewayPresence::Absent,
+        DOCKER_TIMEOUT,
+    )
+    .await;
     // Ignore errors: the discovery source reports a Docker daemon that does not respond.
     let clients = clients.unwrap_or_default().into_iter();
     let (failing, quiet): (Vec<_>, Vec<_>) =
         clients.partition(|client| has_unroutable_packets(client, bind_ip));
-    let warnings = failing.iter().take(LISTED_MAX);
-    let mut findings = Vec::from_iter(warnings.map(|client| warning(client, config).into()));
+    let warnings = failing.iter().take(LIST_ITEMS_MAX);
+    let mut findings =
+        Vec::from_iter(warnings.map(|client| no_route_warning(client, config).into()));
     let quiet = quiet.into_iter().filter(|client| !client.is_in_project);
     let mut networks: Vec<_> = quiet.flat_map(|client| client.networks).collect();
     networks.sort_unstable();
     networks.dedup();
-    networks.truncate(LISTED_MAX);
+    networks.truncate(LIST_ITEMS_MAX);
     if !networks.is_empty() {
         let what = format!(
             "containers whose only Docker network is {} have no route to cluster services",
@@ -57,19 +64,19 @@ pub(super) async fn diagnose(config: &Config) -> Vec<Finding> {
         let hint = Problem::warning("gateway", what).fix(format!(
             "no action is needed unless such a container uses cluster services; then also \
              connect it to a network with an {} gateway",
-            family(bind_ip)
+            ip_family_name(bind_ip)
         ));
         findings.push(Finding::from(hint).into_passed());
     }
     findings
 }
 
-fn family(ip: IpAddr) -> &'static str {
+fn ip_family_name(ip: IpAddr) -> &'static str {
     if ip.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-fn warning(client: &ClientContainer, config: &Config) -> Problem {
-    let (name, bind_ip, family) = (&client.name, config.bind_ip, family(config.bind_ip));
+fn no_route_warning(client: &ClientContainer, config: &Config) -> Problem {
+    let (name, bind_ip, family) = (&client.name, config.bind_ip, ip_family_name(config.bind_ip));
     let what = format!("container {name} cannot reach services at {bind_ip}");
     let cause = format!(
         "it tried to connect outside its network {}, which is internal or lacks {family}",
@@ -96,15 +103,15 @@ fn warning(client: &ClientContainer, config: &Config) -> Problem {
              the network in this command {effect}"
         ))
         .run(format!(
-            "{} && docker network connect {NETWORK} {}",
-            create_network(NETWORK, &format!("{ipv6}{option}")),
+            "{} && docker network connect {SUGGESTED_NETWORK_NAME} {}",
+            create_network_command(SUGGESTED_NETWORK_NAME, &format!("{ipv6}{option}")),
             shell_quote(name)
         ))
 }
 
 /// Returns a shell command that creates a network unless it exists. Non-empty `options` must end
 /// with a space.
-pub(super) fn create_network(name: &str, options: &str) -> String {
+pub(super) fn create_network_command(name: &str, options: &str) -> String {
     format!(
         "(docker network inspect {name} >/dev/null 2>&1 || docker network create {options}{name})"
     )
@@ -115,12 +122,12 @@ fn has_unroutable_packets(client: &ClientContainer, ip: IpAddr) -> bool {
     let file = if ip.is_ipv4() { "snmp" } else { "snmp6" };
     let read = |process| fs::read_to_string(format!("/proc/{process}/net/{file}")).ok();
     let counters = client.process.and_then(read);
-    counters.and_then(|counters| missing_routes(&counters)) > Some(0)
+    counters.and_then(|counters| parse_out_no_routes(&counters)) > Some(0)
 }
 
 /// Reads the counter `OutNoRoutes`. IPv6 has a line for each counter, IPv4 a line of names and a
 /// line of values.
-fn missing_routes(counters: &str) -> Option<u64> {
+fn parse_out_no_routes(counters: &str) -> Option<u64> {
     let mut lines = counters.lines();
     if let Some(value) = lines
         .clone()
@@ -146,7 +153,7 @@ mod tests {
         let ipv4 = "Ip: OutDiscards OutNoRoutes ReasmTimeout\nIp: 1 2 3\nIcmp: InMsgs\nIcmp: 4\n";
         let ipv6 = "Ip6OutDiscards   \t1\nIp6OutNoRoutes   \t5\n";
         assert_eq!(
-            [ipv4, ipv6, ""].map(missing_routes),
+            [ipv4, ipv6, ""].map(parse_out_no_routes),
             [Some(2), Some(5), None]
         );
     }

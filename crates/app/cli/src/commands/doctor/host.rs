@@ -9,29 +9,31 @@ use net::{agent_port::AgentPort, bind_address};
 use problem::{Finding, Problem};
 use sys::subprocess::program_output::{output_with_timeout, piped_command};
 
-pub(super) const NO_PLANE: &str = "no data plane, so no bind address is needed";
+pub(super) const NO_DATA_PLANE_TEXT: &str = "no data plane, so no bind address is needed";
 /// Timeout for a program to print its version.
-const PROGRAM_TIMEOUT: Duration = Duration::from_secs(5);
+const VERSION_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn diagnose(config: &Config) -> Vec<Finding> {
+pub(super) async fn check_host_resources(config: &Config) -> Vec<Finding> {
     let mut findings = vec![
-        port(AgentPort::Gossip, config.gossip_bind, config),
-        port(AgentPort::Api, config.http_bind, config),
+        check_port(AgentPort::Gossip, config.gossip_bind, config),
+        check_port(AgentPort::Api, config.http_bind, config),
         check_advertised_address(config).unwrap_or_else(Finding::from),
-        bind_ip(config),
+        check_bind_ip(config),
     ];
-    findings.extend((config.dns.bind).map(|address| port(AgentPort::Dns, address, config)));
+    findings.extend((config.dns.bind).map(|address| check_port(AgentPort::Dns, address, config)));
     match config.proxy {
         #[cfg(target_os = "linux")]
-        DataPlaneKind::Kernel => findings.push(bpf(config)),
-        DataPlaneKind::Haproxy => findings.push(haproxy(&config.haproxy.binary).await),
+        DataPlaneKind::Kernel => findings.push(check_bpf(config)),
+        DataPlaneKind::Haproxy => {
+            findings.push(check_haproxy_installed(&config.haproxy.binary).await)
+        }
         _ => {}
     }
     findings
 }
 
-fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
-    let [step, name, ..] = port.names();
+fn check_port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
+    let [step, name, ..] = port.labels_and_env_vars();
     let state = match port.try_bind(address) {
         Ok(()) => "is free",
         // Not a port problem: the address is missing. The `bind-ip` check reports that, and an
@@ -46,7 +48,7 @@ fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
         Err(_) if port == AgentPort::Gossip && drivers::worker::is_held_by_worker(address) => {
             "is held open by sidecar's proxy until the agent starts again"
         }
-        Err(error) => return port.problem(address, &error).into(),
+        Err(error) => return port.bind_problem(address, &error).into(),
     };
     Finding::ok(step, format!("{name} port {address} {state}"))
 }
@@ -67,10 +69,10 @@ fn check_advertised_address(config: &Config) -> Result<Finding, Problem> {
 }
 
 /// Reports whether the bind address of services exists or can be added.
-fn bind_ip(config: &Config) -> Finding {
+fn check_bind_ip(config: &Config) -> Finding {
     let wanted = config.bind_ip;
-    let what = match bind_address::may_add() {
-        _ if config.proxy == DataPlaneKind::None => NO_PLANE.to_owned(),
+    let what = match bind_address::check_can_add() {
+        _ if config.proxy == DataPlaneKind::None => NO_DATA_PLANE_TEXT.to_owned(),
         _ if bind_address::is_present(wanted) => format!("{wanted} is on an interface"),
         Ok(()) => {
             format!("{wanted} is not on any interface yet; an agent started by this user adds it")
@@ -86,7 +88,7 @@ fn bind_ip(config: &Config) -> Finding {
 }
 
 #[cfg(target_os = "linux")]
-fn bpf(config: &Config) -> Finding {
+fn check_bpf(config: &Config) -> Finding {
     let settings = drivers::kernel::Settings {
         bind: config.bind_ip,
         gossip_port: config.gossip_bind.port(),
@@ -100,18 +102,23 @@ fn bpf(config: &Config) -> Finding {
 }
 
 /// Reports whether HAProxy is installed, by running it.
-async fn haproxy(name: &str) -> Finding {
-    let cause =
-        match output_with_timeout(&mut piped_command(&[name, "-v"]), &[], PROGRAM_TIMEOUT).await {
-            Ok(Ok(output)) if output.status.success() => {
-                let text = String::from_utf8_lossy(&output.stdout);
-                let version = text.lines().next().unwrap_or_default();
-                return Finding::ok("haproxy", format!("{name}: {version}"));
-            }
-            Ok(Ok(output)) => output.status.to_string(),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("it did not respond within {PROGRAM_TIMEOUT:?}"),
-        };
+async fn check_haproxy_installed(name: &str) -> Finding {
+    let cause = match output_with_timeout(
+        &mut piped_command(&[name, "-v"]),
+        &[],
+        VERSION_COMMAND_TIMEOUT,
+    )
+    .await
+    {
+        Ok(Ok(output)) if output.status.success() => {
+            let text = String::from_utf8_lossy(&output.stdout);
+            let version = text.lines().next().unwrap_or_default();
+            return Finding::ok("haproxy", format!("{name}: {version}"));
+        }
+        Ok(Ok(output)) => output.status.to_string(),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("it did not respond within {VERSION_COMMAND_TIMEOUT:?}"),
+    };
     let problem = Problem::failed("haproxy", format!("cannot start {name}")).because(cause);
-    drivers::haproxy::missing_binary(problem, name).into()
+    drivers::haproxy::with_missing_binary_fix(problem, name).into()
 }

@@ -8,8 +8,8 @@ use api::schema::Overview;
 use config::Config;
 use keys::{
     key_file::GossipKeys,
-    problems::{INVITE, INVITE_AND_JOIN},
-    token::VARIABLE,
+    problems::{INVITE_COMMAND, JOIN_OR_CREATE_HINT},
+    token::TOKEN_ENV_VAR,
 };
 use problem::{Finding, Mark, Problem};
 
@@ -23,16 +23,20 @@ pub(super) const JOIN_TOKEN_COMMAND: &str = "sidecar join-token";
 
 /// Replaces each suggestion to generate a new key if a key exists, or may exist. `own` is the
 /// configuration of this shell.
-pub(super) fn prefer_existing(
+pub(super) fn suggest_existing_key(
     findings: &mut [Finding],
     agent: &AgentSettings,
     own: Option<&Config>,
     packaged: Option<&PackagedService>,
 ) {
     let is_set = |name: &str| agent.value(name).is_some_and(|value| !value.is_empty());
-    let has_key = [VARIABLE, "SIDECAR_GOSSIP_KEY", "SIDECAR_GOSSIP_KEY_FILE"]
-        .into_iter()
-        .any(is_set);
+    let has_key = [
+        TOKEN_ENV_VAR,
+        "SIDECAR_GOSSIP_KEY",
+        "SIDECAR_GOSSIP_KEY_FILE",
+    ]
+    .into_iter()
+    .any(is_set);
     for finding in findings
         .iter_mut()
         .filter(|finding| finding.command.as_deref() == Some(JOIN_TOKEN_COMMAND))
@@ -42,7 +46,7 @@ pub(super) fn prefer_existing(
             // The agent has a key, so `join-token` prints this cluster's join line and generates
             // nothing.
             (true, false) => None,
-            (true, true) if is_set(VARIABLE) => Some(
+            (true, true) if is_set(TOKEN_ENV_VAR) => Some(
                 advice
                     .fix("once all hosts have the join line, run")
                     .run("sudo sidecar join-token --finish"),
@@ -50,7 +54,7 @@ pub(super) fn prefer_existing(
             (true, true) => Some(
                 advice.fix("once all hosts have the key, remove SIDECAR_GOSSIP_VERIFY_OUTGOING"),
             ),
-            (false, _) => existing_key(agent, own, packaged),
+            (false, _) => existing_key_fix(agent, own, packaged),
         };
         if let Some(advice) = advice {
             let Finding { fix, command, .. } = advice.into();
@@ -62,7 +66,7 @@ pub(super) fn prefer_existing(
 
 /// On a single host, replaces the remaining `join-token` suggestions with `sidecar invite`.
 /// `join-token` is needed only to add a key to a cluster that already has several hosts.
-pub(super) fn prefer_invitation(findings: &mut [Finding], overview: &Overview) {
+pub(super) fn suggest_invite_on_single_host(findings: &mut [Finding], overview: &Overview) {
     if !overview.is_single_host() || overview.status.encrypted != Some(false) {
         return;
     }
@@ -72,18 +76,18 @@ pub(super) fn prefer_invitation(findings: &mut [Finding], overview: &Overview) {
     let remedy = if has_lost_line {
         "run this on a cluster member, and paste its output into `sudo sidecar join`"
     } else {
-        INVITE_AND_JOIN
+        JOIN_OR_CREATE_HINT
     };
     for finding in findings {
         if finding.command.as_deref() == Some(JOIN_TOKEN_COMMAND) {
-            finding.fix = Some(format!("{remedy}: {INVITE}"));
-            finding.command = Some(INVITE.to_owned());
+            finding.fix = Some(format!("{remedy}: {INVITE_COMMAND}"));
+            finding.command = Some(INVITE_COMMAND.to_owned());
         }
     }
 }
 
 /// Returns a fix that points to an existing key which the agent does not use.
-fn existing_key(
+fn existing_key_fix(
     agent: &AgentSettings,
     own: Option<&Config>,
     packaged: Option<&PackagedService>,

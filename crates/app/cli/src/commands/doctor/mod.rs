@@ -66,13 +66,13 @@ pub(super) async fn run(
     let place = match (
         options
             .connection
-            .endpoint(&environment(), &api_beacon::published()),
+            .endpoint(&environment(), &api_beacon::published_addresses()),
         &config,
     ) {
         (Err(_), Err(_)) if options.connection.addr.is_none() => None,
         (place, _) => Some(place?),
     };
-    let mut findings = diagnose(place, config, Some(flags)).await?;
+    let mut findings = run_all_checks(place, config, Some(flags)).await?;
     let is_unreachable = |finding: &Finding| finding.code == Some(Code::AgentUnreachable);
     if let Some(index) = findings.iter().position(is_unreachable)
         && let Some(problem) = advice()
@@ -82,8 +82,8 @@ pub(super) async fn run(
         findings.remove(index);
         findings.insert(0, problem.into());
     }
-    let failed = count(&findings, Mark::Failed);
-    let warnings = count(&findings, Mark::Warning);
+    let failed = count_with_mark(&findings, Mark::Failed);
+    let warnings = count_with_mark(&findings, Mark::Warning);
     if options.json {
         let document = serde_json::json!({
             "ok": failed == 0, "failed": failed, "warnings": warnings, "findings": findings,
@@ -92,7 +92,7 @@ pub(super) async fn run(
     } else {
         let mut lines: Vec<String> = findings
             .iter()
-            .map(|finding| finding::line(finding, output))
+            .map(|finding| finding::format_finding(finding, output))
             .collect();
         let totals = format!("{failed} failed, {}", pluralize(warnings, "warning"));
         lines.push(match (failed, warnings) {
@@ -105,20 +105,20 @@ pub(super) async fn run(
     Ok(if failed == 0 { Exit::Ok } else { Exit::No })
 }
 
-fn count(findings: &[Finding], mark: Mark) -> usize {
+fn count_with_mark(findings: &[Finding], mark: Mark) -> usize {
     findings.iter().filter(|step| step.state == mark).count()
 }
 
 /// Runs all checks. `own` is the configuration of this shell. Without `flags`, this machine's
 /// systemd service is not checked.
-async fn diagnose(
+async fn run_all_checks(
     place: Option<AgentEndpoint>,
     own: Result<Config, Vec<ConfigError>>,
     flags: Option<&AgentFlags>,
 ) -> Result<Vec<Finding>, Error> {
     let agent = place.map(AgentClient::new).transpose()?;
     let (mut reported, running) = match &agent {
-        Some(agent) => agent::diagnose(agent).await,
+        Some(agent) => agent::check_running_agent(agent).await,
         None => (Vec::new(), None),
     };
     // Checks of this machine are irrelevant if the API belongs to `sidecar connect` or to a remote
@@ -131,7 +131,7 @@ async fn diagnose(
             .as_ref()
             .is_some_and(|agent| !agent.endpoint.is_this_host())
     {
-        return Ok(docker_first(reported));
+        return Ok(sort_docker_outage_first(reported));
     }
     let settings = running
         .as_ref()
@@ -141,59 +141,60 @@ async fn diagnose(
         None => None,
     };
     if let Some((running, settings)) = running.as_ref().zip(settings) {
-        join_line::prefer_existing(
+        join_line::suggest_existing_key(
             &mut reported,
             settings,
             own.as_ref().ok(),
             packaged.as_ref(),
         );
-        join_line::prefer_invitation(&mut reported, &running.overview);
+        join_line::suggest_invite_on_single_host(&mut reported, &running.overview);
     }
     let (mut findings, config) = match &packaged {
         Some(service) if running.is_none() && service.replaces_shell() => {
-            let config = service.resolve().ok();
-            (config.iter().flat_map(warnings).collect(), config)
+            let config = service.resolve_config().ok();
+            (config.iter().flat_map(config_warnings).collect(), config)
         }
-        _ => configuration(running.is_some(), settings, own),
+        _ => select_config(running.is_some(), settings, own),
     };
-    findings.extend(packaged.iter().flat_map(PackagedService::diagnosis));
+    findings.extend(packaged.iter().flat_map(PackagedService::doctor_findings));
     findings.extend(reported);
     let Some(config) = config else {
-        return Ok(docker_first(findings));
+        return Ok(sort_docker_outage_first(findings));
     };
     let is_elsewhere = settings.is_some_and(AgentSettings::is_in_other_netns);
-    findings.extend(container::diagnose(&config, is_elsewhere).map(Finding::from));
+    findings.extend(container::check_host_networking(&config, is_elsewhere).map(Finding::from));
     if let Some((running, settings)) = running.as_ref().zip(settings) {
-        findings.extend(open_api::diagnose(&running.overview, settings).map(Finding::from));
+        findings
+            .extend(open_api::public_api_warning(&running.overview, settings).map(Finding::from));
     }
     if running.is_none() {
-        findings.extend(host::diagnose(&config).await);
-        findings.extend(sources::diagnose(&config).await);
-        findings.extend(seeds::diagnose(&config.join_settings()).await);
+        findings.extend(host::check_host_resources(&config).await);
+        findings.extend(sources::check_discovery_sources(&config).await);
+        findings.extend(seeds::check_seeds(&config.join_settings()).await);
     }
     // Skip these checks for an agent in a container: it sees other files and another network than
     // this process.
     if !is_elsewhere {
-        findings.extend(files::diagnose(&config, running.is_some()).await);
+        findings.extend(files::check_secret_files(&config, running.is_some()).await);
         #[cfg(target_os = "linux")]
         if let Some((agent, running)) = agent.zip(running) {
-            findings.extend(firewall::diagnose(&config, &agent, &running).await);
-            findings.extend(gateways::diagnose(&config).await);
-            findings.extend(names::diagnose(&config, &running).await);
+            findings.extend(firewall::check_container_firewall(&config, &agent, &running).await);
+            findings.extend(gateways::check_container_gateways(&config).await);
+            findings.extend(names::check_dns_names(&config, &running).await);
         }
     }
-    Ok(docker_first(findings))
+    Ok(sort_docker_outage_first(findings))
 }
 
 /// Moves a Docker outage to the top, because it causes other failures, such as an agent that is not
 /// ready.
-fn docker_first(mut findings: Vec<Finding>) -> Vec<Finding> {
+fn sort_docker_outage_first(mut findings: Vec<Finding>) -> Vec<Finding> {
     let docker = SourceName::Docker.component();
     findings.sort_by_key(|finding| finding.step != docker || finding.state != Mark::Failed);
     findings
 }
 
-fn warnings(config: &Config) -> Vec<Finding> {
+fn config_warnings(config: &Config) -> Vec<Finding> {
     let warnings = config.warnings.iter();
     warnings
         .map(|warning| Problem::warning("config", warning).into())
@@ -202,7 +203,7 @@ fn warnings(config: &Config) -> Vec<Finding> {
 
 /// Returns the configuration to check, with findings about it: that of the running agent if there
 /// is one, or else that of this process.
-fn configuration(
+fn select_config(
     is_running: bool,
     settings: Option<&AgentSettings>,
     own: Result<Config, Vec<ConfigError>>,
@@ -229,7 +230,10 @@ fn configuration(
                 "the settings of this shell are valid; no agent responds",
             );
             (
-                [valid].into_iter().chain(warnings(&config)).collect(),
+                [valid]
+                    .into_iter()
+                    .chain(config_warnings(&config))
+                    .collect(),
                 Some(config),
             )
         }

@@ -13,25 +13,25 @@ use std::{
 };
 
 use config::Config;
-use discovery::docker::{ClientContainer, Gateway, client_containers};
+use discovery::docker::{ClientContainer, GatewayPresence, client_containers};
 use problem::{Finding, Problem};
 
-use super::{agent::RunningAgent, gateways::create_network};
+use super::{agent::RunningAgent, gateways::create_network_command};
 
 /// Timeouts for the Docker daemon, and for a name server.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of tested containers.
-const CONTAINERS_MAX: usize = 8;
+const TESTED_CONTAINERS_MAX: usize = 8;
 /// Maximum number of name servers that resolvers use.
-const SERVERS_MAX: usize = 3;
+const NAME_SERVERS_MAX: usize = 3;
 const DNS_PORT: u16 = 53;
 /// A query for the address of `services.sidecar`, which always exists.
-const QUERY: &[u8] = b"sc\x01\0\0\x01\0\0\0\0\0\0\x08services\x07sidecar\0\0\x01\0\x01";
+const DNS_QUERY_PACKET: &[u8] = b"sc\x01\0\0\x01\0\0\0\0\0\0\x08services\x07sidecar\0\0\x01\0\x01";
 /// Files with the name servers of the host, in the order in which Docker uses them.
-const HOST_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+const RESOLV_CONF_PATHS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 /// The Docker network that the suggested fix creates.
-const NETWORK: &str = "sidecar-names";
+const SUGGESTED_NETWORK_NAME: &str = "sidecar-names";
 
 /// Answer of one name server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,7 @@ enum LookupOutcome {
 
 /// The name servers of a container, and their answers.
 #[derive(Debug)]
-struct Lookup {
+struct ContainerLookup {
     servers: Vec<IpAddr>,
     answers: Vec<LookupOutcome>,
     has_musl: bool,
@@ -53,7 +53,7 @@ struct Lookup {
     is_agent_silent: bool,
 }
 
-impl Lookup {
+impl ContainerLookup {
     /// Whether the container resolves the name. glibc tries one server after another; musl queries
     /// all at once, and takes the first answer.
     fn succeeds(&self) -> bool {
@@ -68,19 +68,20 @@ impl Lookup {
 
 /// Tests name resolution in containers. Returns `None` without a DNS server or containers, or if
 /// this process lacks the privileges.
-pub(super) async fn diagnose(config: &Config, running: &RunningAgent) -> Option<Finding> {
+pub(super) async fn check_dns_names(config: &Config, running: &RunningAgent) -> Option<Finding> {
     let listening = running.local.dns.as_ref()?.listening?;
     let clients = client_containers(
         &config.docker,
         config.bind_ip,
-        Gateway::Present,
+        GatewayPresence::Present,
         DOCKER_TIMEOUT,
     );
-    let clients = clients.await.ok()?.into_iter().take(CONTAINERS_MAX);
+    let clients = clients.await.ok()?.into_iter().take(TESTED_CONTAINERS_MAX);
     let agent = Some(listening.ip()).filter(|ip| !ip.is_unspecified());
     let agent = SocketAddr::new(agent.unwrap_or(config.bind_ip), listening.port());
-    let tests = clients
-        .map(|client| sys::task::spawn_blocking(move || Some((look_up(&client, agent)?, client))));
+    let tests = clients.map(|client| {
+        sys::task::spawn_blocking(move || Some((look_up_from_container(&client, agent)?, client)))
+    });
     let mut results = Vec::new();
     for test in Vec::from_iter(tests) {
         results.extend(test.await.ok().flatten());
@@ -108,7 +109,7 @@ pub(super) async fn diagnose(config: &Config, running: &RunningAgent) -> Option<
 /// the agent's DNS server.
 async fn with_cause_and_fix(
     problem: Problem,
-    lookup: &Lookup,
+    lookup: &ContainerLookup,
     client: &ClientContainer,
     server: SocketAddr,
     config: &Config,
@@ -125,16 +126,16 @@ async fn with_cause_and_fix(
         }
         _ => format!("the name servers of {name} do not forward the zone sidecar"),
     });
-    let others = other_servers(&lookup.servers, agent);
-    if !is_usable(server) || others.is_empty() {
+    let others = upstream_name_servers(&lookup.servers, agent);
+    if !is_usable_as_docker_dns(server) || others.is_empty() {
         return problem
             .fix("give containers a name server that forwards the zone (docs/discovery/dns.md)");
     }
-    let servers = [agent].into_iter().chain(others).take(SERVERS_MAX);
+    let servers = [agent].into_iter().chain(others).take(NAME_SERVERS_MAX);
     let servers: Vec<String> = servers.map(|ip| ip.to_string()).collect();
     // In all networks but the default one, Docker's embedded DNS server tries these in order.
     let has_own_server = lookup.servers.iter().any(IpAddr::is_loopback);
-    let network = (lookup.has_musl && !has_own_server).then_some(NETWORK);
+    let network = (lookup.has_musl && !has_own_server).then_some(SUGGESTED_NETWORK_NAME);
     let place = network.map_or("", |_| ", outside of the default network");
     let remedy = format!(
         "recreate the containers that need these names with --dns {}{place}",
@@ -144,23 +145,23 @@ async fn with_cause_and_fix(
     let Some(line) = line.await else {
         return problem.fix(format!("{remedy} (dns: in a Compose file)"));
     };
-    let creation = network.map(|network| create_network(network, "") + " && ");
+    let creation = network.map(|network| create_network_command(network, "") + " && ");
     problem
         .fix(format!("{remedy}; files outside of volumes are lost"))
         .run(creation.unwrap_or_default() + &line)
 }
 
 /// Whether `docker run --dns` can point to this server.
-fn is_usable(server: SocketAddr) -> bool {
+fn is_usable_as_docker_dns(server: SocketAddr) -> bool {
     server.port() == DNS_PORT && !server.ip().is_loopback() && !server.ip().is_unspecified()
 }
 
 /// Returns the name servers for names outside the agent's domain: the container's own servers, or
 /// else those of the host's servers that the container can reach.
-fn other_servers(own: &[IpAddr], agent: IpAddr) -> Vec<IpAddr> {
-    let of_host = HOST_FILES
+fn upstream_name_servers(own: &[IpAddr], agent: IpAddr) -> Vec<IpAddr> {
+    let of_host = RESOLV_CONF_PATHS
         .iter()
-        .filter_map(|file| name_servers(Path::new(file)));
+        .filter_map(|file| read_name_servers(Path::new(file)));
     for mut servers in [own.to_vec()].into_iter().chain(of_host) {
         servers.retain(|ip| !ip.is_loopback() && *ip != agent);
         if !servers.is_empty() {
@@ -170,33 +171,33 @@ fn other_servers(own: &[IpAddr], agent: IpAddr) -> Vec<IpAddr> {
     Vec::new()
 }
 
-fn name_servers(file: &Path) -> Option<Vec<IpAddr>> {
+fn read_name_servers(file: &Path) -> Option<Vec<IpAddr>> {
     let text = fs::read_to_string(file).ok()?;
     let lines = text
         .lines()
         .filter_map(|line| line.strip_prefix("nameserver"));
     let servers = lines.filter_map(|rest| rest.trim().parse().ok());
-    Some(servers.take(SERVERS_MAX).collect())
+    Some(servers.take(NAME_SERVERS_MAX).collect())
 }
 
 /// Queries a container's name servers, and the `agent`; `None` if this process cannot enter its
 /// network namespace. Blocks.
-fn look_up(client: &ClientContainer, agent: SocketAddr) -> Option<Lookup> {
+fn look_up_from_container(client: &ClientContainer, agent: SocketAddr) -> Option<ContainerLookup> {
     let process = client.process?;
     let inode = fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino();
-    let servers = name_servers(&client.resolv_conf)?;
+    let servers = read_name_servers(&client.resolv_conf)?;
     let mut answers = Vec::new();
     for server in &servers {
         answers.push(query_in_namespace(process, inode, *server)?);
     }
     let is_agent_silent = !answers.contains(&LookupOutcome::Found)
-        && is_usable(agent)
+        && is_usable_as_docker_dns(agent)
         && query_in_namespace(process, inode, agent.ip())? == LookupOutcome::None;
     let loader = format!(
         "/proc/{process}/root/lib/ld-musl-{}.so.1",
         std::env::consts::ARCH
     );
-    Some(Lookup {
+    Some(ContainerLookup {
         servers,
         answers,
         has_musl: fs::symlink_metadata(loader).is_ok(),
@@ -211,14 +212,15 @@ fn query_in_namespace(process: u32, inode: u64, server: IpAddr) -> Option<Lookup
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
     };
-    let socket = net::namespace::inside(process, inode, || UdpSocket::bind((any, 0))).ok()?;
-    Some(ask(&socket, server).unwrap_or(LookupOutcome::None))
+    let socket =
+        net::namespace::run_in_namespace(process, inode, || UdpSocket::bind((any, 0))).ok()?;
+    Some(send_dns_query(&socket, server).unwrap_or(LookupOutcome::None))
 }
 
-fn ask(socket: &UdpSocket, server: IpAddr) -> io::Result<LookupOutcome> {
+fn send_dns_query(socket: &UdpSocket, server: IpAddr) -> io::Result<LookupOutcome> {
     socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     socket.connect((server, DNS_PORT))?;
-    socket.send(QUERY)?;
+    socket.send(DNS_QUERY_PACKET)?;
     // Read the first four bytes of the DNS header: the ID, and the flags, which end with the
     // response code.
     let mut head = [0xff; 4];
@@ -251,7 +253,7 @@ mod tests {
             ),
             (&[LookupOutcome::None], [false, false]),
         ] {
-            let lookups = [false, true].map(|has_musl| Lookup {
+            let lookups = [false, true].map(|has_musl| ContainerLookup {
                 servers: Vec::new(),
                 answers: answers.to_vec(),
                 has_musl,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use cluster_state::{
-    cluster_time::TOLERANCE,
+    cluster_time::CLOCK_OFFSET_TOLERANCE,
     join::seeds::{Seed, SeedErrorKind, Seeds},
 };
 use futures_util::future::join_all;
@@ -20,21 +20,21 @@ use crate::api_client::{address::AgentEndpoint, agent::AgentClient};
 
 pub(super) const NO_SEEDS_TEXT: &str = "none are set, so this host waits for others to join it";
 /// Maximum number of seeds to check.
-const SEEDS_MAX: usize = 16;
+const TESTED_SEEDS_MAX: usize = 16;
 /// Timeout for a connection, and for reading a seed's clock.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const SEED_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Smallest clock offset that is reported, as timestamps of different hosts become confusing.
-const NOTABLE_OFFSET_SECONDS: f64 = 2.0;
+const CLOCK_OFFSET_WARNING_SECONDS: f64 = 2.0;
 
-pub(super) async fn diagnose(seeds: &Seeds) -> Vec<Finding> {
+pub(super) async fn check_seeds(seeds: &Seeds) -> Vec<Finding> {
     if seeds.list.is_empty() {
         return vec![Finding::ok("seeds", NO_SEEDS_TEXT)];
     }
     let tests = seeds
         .list
         .iter()
-        .take(SEEDS_MAX)
-        .map(|seed| test(seeds, seed));
+        .take(TESTED_SEEDS_MAX)
+        .map(|seed| probe_seed(seeds, seed));
     let results = join_all(tests).await;
     let offsets = results.iter().flatten().flatten().copied().collect();
     // One seed is enough to join.
@@ -51,7 +51,7 @@ pub(super) async fn diagnose(seeds: &Seeds) -> Vec<Finding> {
 }
 
 /// Connects to a seed. Returns the offset of its clock, if its API responds.
-async fn test(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> {
+async fn probe_seed(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> {
     if seeds.has_api_port(seed) {
         return Err(seeds.problem(seed, SeedErrorKind::UNREACHABLE, ""));
     }
@@ -61,7 +61,7 @@ async fn test(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> {
     };
     let dialer = Dialer::new(Resolver::default());
     match dialer
-        .connect(&address(seed.port), Deadline::after(TIMEOUT))
+        .connect(&address(seed.port), Deadline::after(SEED_REQUEST_TIMEOUT))
         .await
     {
         Ok(_) => {}
@@ -70,7 +70,7 @@ async fn test(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> {
         }
         Err(error) => return Err(seeds.problem(seed, SeedErrorKind::UNREACHABLE, error)),
     }
-    let offset = timeout(TIMEOUT, clock_offset(address(seeds.api_port))).await;
+    let offset = timeout(SEED_REQUEST_TIMEOUT, clock_offset(address(seeds.api_port))).await;
     Ok(offset.ok().flatten())
 }
 
@@ -95,11 +95,13 @@ fn check_clock(mut offsets: Vec<f64>) -> Option<Finding> {
     );
     let what = format!("this host's clock is {seconds:.1} s {side} the seeds' clocks");
     Some(match seconds {
-        ..NOTABLE_OFFSET_SECONDS => Finding::ok("clock", what),
-        _ if seconds < TOLERANCE.as_secs_f64() => cluster_state::cluster_time::problem(what)
-            .into_warning()
-            .into(),
-        _ => cluster_state::cluster_time::problem(what).into(),
+        ..CLOCK_OFFSET_WARNING_SECONDS => Finding::ok("clock", what),
+        _ if seconds < CLOCK_OFFSET_TOLERANCE.as_secs_f64() => {
+            cluster_state::cluster_time::clock_skew_problem(what)
+                .into_warning()
+                .into()
+        }
+        _ => cluster_state::cluster_time::clock_skew_problem(what).into(),
     })
 }
 

@@ -16,13 +16,13 @@ use sys::text::pluralize;
 use crate::static_check;
 
 /// Timeout for listing the pods of a cluster.
-const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
+const POD_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of problems of pods to show.
 const POD_PROBLEMS_MAX: usize = 8;
 /// Timeout for a ping of the Docker daemon.
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
+const DOCKER_PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) async fn diagnose(config: &Config) -> Vec<Finding> {
+pub(super) async fn check_discovery_sources(config: &Config) -> Vec<Finding> {
     let has_file = config.discovery == Discovery::Automatic && config.static_file.exists();
     let selected = match &config.discovery {
         Discovery::Chosen(sources) => sources.as_slice(),
@@ -39,7 +39,7 @@ pub(super) async fn diagnose(config: &Config) -> Vec<Finding> {
         let result = match source {
             SourceName::Docker => check_docker(&config.docker, has_file).await,
             SourceName::Kubernetes => check_kubernetes(config).await,
-            SourceName::Static => static_file(config).await,
+            SourceName::Static => check_static_file(config).await,
         };
         findings.extend(result.unwrap_or_else(|problem| vec![problem.into()]));
     }
@@ -54,8 +54,8 @@ async fn check_kubernetes(config: &Config) -> Result<Vec<Finding>, Problem> {
         Resolver::default(),
     );
     let what =
-        format!("the API server at {server} did not list the pods within {CLUSTER_TIMEOUT:?}");
-    let preview = tokio::time::timeout(CLUSTER_TIMEOUT, preview).await;
+        format!("the API server at {server} did not list the pods within {POD_LIST_TIMEOUT:?}");
+    let preview = tokio::time::timeout(POD_LIST_TIMEOUT, preview).await;
     let (count, problems) = preview.map_err(|_| Problem::failed("pods", what))??;
     let pods = pluralize(count, "pod");
     let what = format!("the API server at {server} lists {pods} to announce");
@@ -73,7 +73,7 @@ async fn check_docker(
     endpoint: &EngineEndpoint,
     is_optional: bool,
 ) -> Result<Vec<Finding>, Problem> {
-    let what = match ping_engine(endpoint, &Resolver::default(), ENGINE_TIMEOUT).await {
+    let what = match ping_engine(endpoint, &Resolver::default(), DOCKER_PING_TIMEOUT).await {
         Ok(Some(version)) => format!("Docker responds at {endpoint}, API {version}"),
         Ok(None) => format!("Docker responds at {endpoint}"),
         Err(EngineError::Connect(error))
@@ -81,19 +81,19 @@ async fn check_docker(
         {
             format!("no Docker daemon at {endpoint}; the static file is used")
         }
-        Err(error) => return Err(error.problem(endpoint)),
+        Err(error) => return Err(error.to_problem(endpoint)),
     };
     Ok(vec![Finding::ok("docker", what)])
 }
 
-async fn static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
+async fn check_static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
     let path = config.static_file.to_string_lossy();
     let command = format!("sidecar static check {}", shell_quote(&path));
     // This fails only without a usable address, which has its own finding.
-    let Ok(checked) = static_check::check(config, config.static_file.clone()).await else {
+    let Ok(checked) = static_check::preview_file(config, config.static_file.clone()).await else {
         return Ok(Vec::new());
     };
-    let preview = checked.map_err(|error| error.problem(&config.static_file))?;
+    let preview = checked.map_err(|error| error.to_problem(&config.static_file))?;
     let fact = Finding::ok(
         "static",
         format!(

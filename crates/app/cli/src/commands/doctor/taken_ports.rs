@@ -13,11 +13,12 @@ use crate::api_client::agent::AgentClient;
 /// Process ID of the service manager, which holds the sockets of units that it starts on demand.
 const INIT_PID: u32 = 1;
 /// The cause text with which older agents, which send no problem code, report a port in use.
-const UNCODED_CAUSE: &str = "another program listens there, or on this port of all addresses";
+const LEGACY_PORT_IN_USE_TEXT: &str =
+    "another program listens there, or on this port of all addresses";
 
 /// Adds the owning process, and the command that stops it, to each problem about a service port in
 /// use.
-pub(super) async fn name_owners(agent: &AgentClient, problems: &mut [Problem]) {
+pub(super) async fn add_port_owners(agent: &AgentClient, problems: &mut [Problem]) {
     add_missing_codes(agent, problems).await;
     if !problems.iter().any(|problem| taken_port(problem).is_some()) {
         return;
@@ -26,8 +27,9 @@ pub(super) async fn name_owners(agent: &AgentClient, problems: &mut [Problem]) {
         return;
     };
     for problem in problems {
-        let owner = taken_port(problem)
-            .and_then(|(protocol, port)| port_owner::of(protocol, SocketAddr::new(bind_ip, port)));
+        let owner = taken_port(problem).and_then(|(protocol, port)| {
+            port_owner::find_owner(protocol, SocketAddr::new(bind_ip, port))
+        });
         let Some(owner) = owner else {
             continue;
         };
@@ -51,7 +53,7 @@ fn taken_port(problem: &Problem) -> Option<(Protocol, u16)> {
 /// taken from its proxy status.
 async fn add_missing_codes(agent: &AgentClient, problems: &mut [Problem]) {
     let is_uncoded =
-        |problem: &&mut Problem| problem.code.is_none() && problem.cause == UNCODED_CAUSE;
+        |problem: &&mut Problem| problem.code.is_none() && problem.cause == LEGACY_PORT_IN_USE_TEXT;
     let uncoded = Vec::from_iter(problems.iter_mut().filter(is_uncoded));
     if uncoded.is_empty() {
         return;
@@ -60,19 +62,27 @@ async fn add_missing_codes(agent: &AgentClient, problems: &mut [Problem]) {
         return;
     };
     for problem in uncoded {
-        if proxy.ports.iter().any(|port| is_about(problem, port)) {
+        if proxy
+            .ports
+            .iter()
+            .any(|port| is_problem_about_port(problem, port))
+        {
             problem.code = Some(Code::TcpPortInUse);
-        } else if proxy.udp_ports.iter().any(|port| is_about(problem, port)) {
+        } else if proxy
+            .udp_ports
+            .iter()
+            .any(|port| is_problem_about_port(problem, port))
+        {
             problem.code = Some(Code::UdpPortInUse);
         }
     }
 }
 
-fn is_about(problem: &Problem, port: &ProxyPort) -> bool {
+fn is_problem_about_port(problem: &Problem, port: &ProxyPort) -> bool {
     let trouble = port.trouble.as_deref().unwrap_or_default();
     problem.subject.parse() == Ok(port.service_port)
         && problem.what.starts_with(&format!("{}: ", port.service))
-        && trouble.contains(UNCODED_CAUSE)
+        && trouble.contains(LEGACY_PORT_IN_USE_TEXT)
 }
 
 #[cfg(all(test, target_os = "linux"))]
@@ -80,30 +90,31 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::api_client::scripted::{self, Script};
+    use crate::api_client::scripted::{self, ResponseScript};
 
     #[tokio::test]
     async fn owner_is_found_by_the_code_or_by_the_text_of_an_older_agent() {
         let socket = std::net::UdpSocket::bind("127.77.9.4:0").unwrap();
         let port = socket.local_addr().unwrap().port();
-        let status = json!({ "service_port": port, "service": "dns", "trouble": UNCODED_CAUSE });
-        let script = Script::default()
-            .v2("routes", r#"{"bind_ip":"127.77.9.4"}"#)
-            .v2("proxy", &json!({ "udp_ports": [status] }).to_string());
-        let (agent, _heads_rx) = scripted::agent(script).await;
+        let status =
+            json!({ "service_port": port, "service": "dns", "trouble": LEGACY_PORT_IN_USE_TEXT });
+        let script = ResponseScript::default()
+            .with_v2_response("routes", r#"{"bind_ip":"127.77.9.4"}"#)
+            .with_v2_response("proxy", &json!({ "udp_ports": [status] }).to_string());
+        let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
         let problem = Problem::failed("services", "dns: cannot listen").about(port);
-        let mut later = json!(problem.clone().because(UNCODED_CAUSE));
+        let mut later = json!(problem.clone().because(LEGACY_PORT_IN_USE_TEXT));
         later["code"] = "of-a-later-version".into();
         let mut problems = [
             problem
                 .clone()
                 .because("reworded")
                 .with_code(Code::UdpPortInUse),
-            problem.clone().because(UNCODED_CAUSE),
+            problem.clone().because(LEGACY_PORT_IN_USE_TEXT),
             problem.with_code(Code::TcpPortInUse),
             serde_json::from_value(later).unwrap(),
         ];
-        name_owners(&agent, &mut problems).await;
+        add_port_owners(&agent, &mut problems).await;
         let kill = format!("sudo kill {}", std::process::id());
         assert_eq!(
             problems.map(|problem| problem.command),

@@ -6,7 +6,7 @@ use config::testing::{config, resolve};
 
 use super::*;
 use crate::api_client::{
-    scripted::{self, Script},
+    scripted::{self, ResponseScript},
     settings,
 };
 
@@ -38,7 +38,7 @@ fn states(findings: &[Finding], step: &str) -> Vec<Mark> {
 #[tokio::test]
 async fn every_invalid_variable_is_reported() {
     let bad = resolve(&[("SIDECAR_BIND_PORT", "0"), ("SIDECAR_HTTP_BIND", "here")]);
-    let findings = diagnose(None, bad, None).await.unwrap();
+    let findings = run_all_checks(None, bad, None).await.unwrap();
     assert_eq!(states(&findings, "config"), [Mark::Failed; 2]);
     assert!(findings.iter().all(|finding| finding.fix.is_some()));
 }
@@ -52,7 +52,7 @@ async fn busy_port_is_reported_with_its_owner() {
         ("SIDECAR_HTTP_BIND", &format!("127.0.0.1:{port}")),
         ("SIDECAR_DNS_BIND", &format!("127.0.0.1:{port}")),
     ]);
-    let findings = host::diagnose(&config).await;
+    let findings = host::check_host_resources(&config).await;
     for step in ["gossip", "api", "dns"] {
         let finding = failure(&findings, step);
         let owner = format!("(pid {})", std::process::id());
@@ -72,12 +72,12 @@ async fn readable_key_files_are_reported_without_their_keys() {
     let config = minimal_config(&[("SIDECAR_GOSSIP_KEY_FILE", path.to_str().unwrap())]);
     for (mode, state) in [(0o600, Mark::Ok), (0o640, Mark::Ok), (0o644, Mark::Failed)] {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
-        let findings = files::diagnose(&config, false).await;
+        let findings = files::check_secret_files(&config, false).await;
         assert_eq!(states(&findings, "keys"), [state], "{mode:o}");
         assert!(!format!("{findings:?}").contains(&key.as_str()[..16]));
     }
     std::fs::write(&path, format!("{}x\n", key.as_str())).unwrap();
-    let findings = files::diagnose(&config, false).await;
+    let findings = files::check_secret_files(&config, false).await;
     assert_eq!(states(&findings, "keys"), [Mark::Failed]);
     assert!(!format!("{findings:?}").contains(&key.as_str()[..16]));
 }
@@ -92,8 +92,8 @@ async fn missing_programs_and_engines_are_reported() {
         ("SIDECAR_DISCOVERY", "docker"),
         ("DOCKER_URL", &socket),
     ]);
-    failure(&host::diagnose(&config).await, "haproxy");
-    let findings = sources::diagnose(&config).await;
+    failure(&host::check_host_resources(&config).await, "haproxy");
+    let findings = sources::check_discovery_sources(&config).await;
     let remedy = failure(&findings, "docker").fix.as_ref().unwrap();
     assert!(remedy.contains("check that Docker is running"), "{remedy}");
 }
@@ -103,11 +103,12 @@ async fn one_reachable_seed_is_enough() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let good = listener.local_addr().unwrap().to_string();
     let findings =
-        seeds::diagnose(&minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:1")]).join_settings()).await;
+        seeds::check_seeds(&minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:1")]).join_settings())
+            .await;
     assert_eq!(states(&findings, "seeds"), [Mark::Failed]);
     let both = format!("127.0.0.1:1,{good}");
     let findings =
-        seeds::diagnose(&minimal_config(&[("SIDECAR_SEEDS", &both)]).join_settings()).await;
+        seeds::check_seeds(&minimal_config(&[("SIDECAR_SEEDS", &both)]).join_settings()).await;
     assert_eq!(states(&findings, "seeds"), [Mark::Warning, Mark::Ok]);
 }
 
@@ -116,9 +117,11 @@ async fn reports_only_failures_of_older_agent() {
     let overview = r#"{"hostname":"web-01","cluster_name":"lab","ready":false,"awaited":["checks"],
         "now":"2026-02-03T12:00:00Z","proxy":{"plane":"builtin","bind_ip":"192.168.168.168"},
         "trouble":["docker: no answer","port 10080 (web): in use"]}"#;
-    let script = Script::default().v2("overview", overview).v2("local", "{}");
-    let (agent, _heads_rx) = scripted::agent(script).await;
-    let (findings, running) = agent::diagnose(&agent).await;
+    let script = ResponseScript::default()
+        .with_v2_response("overview", overview)
+        .with_v2_response("local", "{}");
+    let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
+    let (findings, running) = agent::check_running_agent(&agent).await;
     assert!(running.is_some());
     let failures = findings.iter().filter(|step| step.state == Mark::Failed);
     let causes = Vec::from_iter(failures.filter_map(|step| step.cause.clone()));
@@ -128,18 +131,18 @@ async fn reports_only_failures_of_older_agent() {
 }
 
 /// Returns a healthy agent with these settings and these keys of `/api/v2/local`.
-fn running(settings: &[(&str, &str)], local: &str) -> Script {
+fn running(settings: &[(&str, &str)], local: &str) -> ResponseScript {
     let overview = r#"{"hostname":"web-01","cluster_name":"lab","ready":true,
         "now":"2026-02-03T12:00:00Z","proxy":{"plane":"none","bind_ip":null},"trouble":[],"problems":0}"#;
-    Script::default()
-        .v2("overview", overview)
-        .v2("local", &format!("{{{local}}}"))
-        .v2("settings", &settings::tests::document(settings))
+    ResponseScript::default()
+        .with_v2_response("overview", overview)
+        .with_v2_response("local", &format!("{{{local}}}"))
+        .with_v2_response("settings", &settings::tests::document(settings))
 }
 
-async fn diagnosis(script: Script, own: &[(&str, &str)]) -> Vec<Finding> {
-    let (agent, _heads_rx) = scripted::agent(script).await;
-    diagnose(Some(agent.endpoint), resolve(own), None)
+async fn diagnosis(script: ResponseScript, own: &[(&str, &str)]) -> Vec<Finding> {
+    let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
+    run_all_checks(Some(agent.endpoint), resolve(own), None)
         .await
         .unwrap()
 }
@@ -160,7 +163,7 @@ async fn running_agents_report_replaces_local_checks() {
     let findings = diagnosis(running(&theirs, &local), &[]).await;
     assert_eq!(of(&findings, "docker"), [&Finding::from(problem)]);
 
-    let older = running(&theirs, "").at("/api/v2/settings", 404, "404 page not found\n");
+    let older = running(&theirs, "").with_response("/api/v2/settings", 404, "404 page not found\n");
     let findings = diagnosis(older, &[]).await;
     assert_eq!(states(&findings, "config"), [Mark::Warning]);
 }
@@ -179,14 +182,14 @@ async fn docker_outage_comes_first_without_an_agent() {
     let dir = tempfile::tempdir().unwrap();
     let socket = format!("unix://{}/docker.sock", dir.path().display());
     let config = minimal_config(&[("SIDECAR_DISCOVERY", "docker"), ("DOCKER_URL", &socket)]);
-    let findings = diagnose(None, Ok(config), None).await.unwrap();
+    let findings = run_all_checks(None, Ok(config), None).await.unwrap();
     assert_eq!(&findings[0], failure(&findings, "docker"));
 }
 
 #[tokio::test]
 async fn seed_with_the_api_port_is_corrected() {
     let config = minimal_config(&[("SIDECAR_SEEDS", "127.0.0.1:7777")]);
-    let findings = seeds::diagnose(&config.join_settings()).await;
+    let findings = seeds::check_seeds(&config.join_settings()).await;
     let command = failure(&findings, "seeds").command.as_deref();
     assert_eq!(command, Some("SIDECAR_SEEDS=127.0.0.1:7946"));
 }
@@ -204,7 +207,11 @@ async fn new_key_is_not_proposed_beside_a_key_that_is_meant() {
         (&misspelt, &[], None),
         (&[], &right, None),
     ] {
-        let findings = diagnosis(running(of_agent, "").v2("overview", overview), of_shell).await;
+        let findings = diagnosis(
+            running(of_agent, "").with_v2_response("overview", overview),
+            of_shell,
+        )
+        .await;
         assert_eq!(
             of(&findings, "keys")[0].command.as_deref(),
             command,

@@ -6,7 +6,7 @@ use api::schema::{HostCommanded, HostInstance, InstanceStatus, Overview};
 use problem::{Error, Exit};
 use sys::text::{format_timestamp_millis, pluralize, values::format_duration};
 
-use super::{Options, confirmations, is_complete, wrong_host_error};
+use super::{Options, confirmation_lines, is_confirmed_by_all, wrong_host_error};
 use crate::{
     api_client::{agent::AgentClient, mutations::DrainAction},
     terminal::{
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Default of `--wait`.
-const DEFAULT_WAIT: Duration = Duration::from_secs(30);
+const DEFAULT_DRAIN_WAIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(
     options: &Options,
@@ -43,7 +43,7 @@ pub(super) async fn run(
         let what = format!("the command reached the agent on {hostname}, but must go to {meant}");
         return Err(wrong_host_error(&agent, meant, &what, &command).await);
     }
-    let wait = options.wait.unwrap_or(DEFAULT_WAIT);
+    let wait = options.wait.unwrap_or(DEFAULT_DRAIN_WAIT);
     let response = match agent.set_host_drain(action, timeout, wait, is_forced).await {
         // Do not fall back to draining each instance: that would not cover later instances, and
         // would end when a container restarts.
@@ -55,17 +55,17 @@ pub(super) async fn run(
         }
         response => response?,
     };
-    let commanded = response.read()?;
+    let commanded = response.deserialize()?;
     if options.json {
         output.json(&response.text)?;
     } else {
-        output.lines(&lines(&commanded, wait, output))?;
+        output.lines(&outcome_lines(&commanded, wait, output))?;
     }
     Ok(exit_code(&commanded))
 }
 
 fn exit_code(commanded: &HostCommanded) -> Exit {
-    if !is_complete(&commanded.applied) {
+    if !is_confirmed_by_all(&commanded.applied) {
         return Exit::Unconfirmed;
     }
     match commanded.instances.iter().any(is_pending) {
@@ -85,7 +85,7 @@ fn is_pending(instance: &HostInstance) -> bool {
         )
 }
 
-fn lines(commanded: &HostCommanded, wait: Duration, output: &Output) -> Vec<String> {
+fn outcome_lines(commanded: &HostCommanded, wait: Duration, output: &Output) -> Vec<String> {
     let (host, is_drained) = (&commanded.hostname, commanded.drained);
     let state = if is_drained { "drained" } else { "not drained" };
     let mut lines = vec![printable(&format!("{host} is {state}"))];
@@ -104,8 +104,12 @@ fn lines(commanded: &HostCommanded, wait: Duration, output: &Output) -> Vec<Stri
     if commanded.instances.is_empty() {
         lines.push("  it has no instance with a service port".to_owned());
     }
-    lines.extend(confirmations(&commanded.applied, wait, output));
-    lines.extend(output.hosts(Colour::Red, "without a healthy instance:", &commanded.down));
+    lines.extend(confirmation_lines(&commanded.applied, wait, output));
+    lines.extend(output.format_host_list(
+        Colour::Red,
+        "without a healthy instance:",
+        &commanded.down,
+    ));
     if !commanded.saved {
         let warning =
             "the agent cannot save this in SIDECAR_STATE_DIR, so a restart or a reboot may undo it";
@@ -152,15 +156,20 @@ fn describe_health(instance: &HostInstance, wait: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api_client::scripted::{self, Script};
+    use crate::api_client::scripted::{self, ResponseScript};
 
     const OVERVIEW: &str = r#"{"hostname":"web-01","ready":true}"#;
 
-    async fn drained(script: Script, host: &str, output: &mut Output) -> Result<Exit, Error> {
-        let (agent, _heads_rx) = scripted::agent(script.v2("overview", OVERVIEW)).await;
+    async fn drained(
+        script: ResponseScript,
+        host: &str,
+        output: &mut Output,
+    ) -> Result<Exit, Error> {
+        let (agent, _heads_rx) =
+            scripted::start_mock_agent(script.with_v2_response("overview", OVERVIEW)).await;
         let options = Options {
             host: Some(host.to_owned()),
-            connection: scripted::connection(&agent),
+            connection: scripted::connection_flags_for(&agent),
             ..Options::default()
         };
         run(&options, DrainAction::Drain, None, false, output).await
@@ -171,7 +180,7 @@ mod tests {
         let response = r#"{"hostname":"web-01","drained":true,"until":null,"saved":false,"down":["db"],
             "instances":[{"id":"0f","name":"db","status":"Draining","connections":null,"clients":[]}],
             "applied":{"confirmed":["web-01"],"unconfirmed":["web-02"],"not_asked":["old"]}}"#;
-        let script = Script::default().at("/api/v2/host/drain", 202, response);
+        let script = ResponseScript::default().with_response("/api/v2/host/drain", 202, response);
         let mut output = Output::buffer();
         assert_eq!(
             drained(script, "web-01", &mut output).await,
@@ -195,7 +204,7 @@ mod tests {
             ("", "has an older version"),
             ("web-02", "must go to web-02"),
         ] {
-            let failure = drained(Script::default(), host, &mut Output::buffer()).await;
+            let failure = drained(ResponseScript::default(), host, &mut Output::buffer()).await;
             let text = failure.unwrap_err().to_string();
             assert!(text.contains(expected), "{text}");
         }

@@ -11,7 +11,7 @@ use ::sys::text::{
     values::{format_duration, parse_duration},
 };
 use api::schema::{Applied, Commanded, Instance, InstanceStatus};
-use api_types::selection::{PREFIX_CHARS_MIN, by_id, by_name};
+use api_types::selection::{ID_PREFIX_CHARS_MIN, select_by_id, select_by_name};
 use clap::Args;
 use problem::{Error, Exit, shell_quote};
 
@@ -21,9 +21,9 @@ use crate::{
         agent::AgentClient,
         mutations::{
             DrainAction::{self, Drain, Undrain},
-            DrainTimes,
+            DrainTimeouts,
         },
-        subject::{ONLY_LOCAL_NAMES, Subject},
+        subject::{LOCAL_NAMES_HINT, ResolvedArgument},
     },
     terminal::{
         output::{Colour, Output, print_message},
@@ -32,13 +32,13 @@ use crate::{
 };
 
 /// Maximum time to wait for confirmations of hosts.
-const WAIT_MAX: Duration = Duration::from_secs(300);
+const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// What is to be drained.
 #[derive(Debug, Args)]
 pub struct DrainOptions {
     /// End the drain after this time; default: when the instance is undrained or replaced.
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_positive_duration)]
     timeout: Option<Duration>,
     /// With --host, also drain the last healthy instances of a service.
     #[arg(long, requires = "host", conflicts_with = "subject")]
@@ -58,7 +58,7 @@ pub struct Options {
     /// Wait until every host has confirmed that it applied the command, at most this long.
     #[arg(
         long, value_name = "DURATION", num_args = 0..=1, require_equals = true,
-        default_missing_value = "30s", value_parser = |text: &str| duration_up_to(WAIT_MAX, text)
+        default_missing_value = "30s", value_parser = |text: &str| parse_duration_up_to(CONFIRMATION_WAIT_MAX, text)
     )]
     wait: Option<Duration>,
     #[command(flatten)]
@@ -68,14 +68,14 @@ pub struct Options {
     json: bool,
 }
 
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_positive_duration(text: &str) -> Result<Duration, String> {
     parse_duration(text)
         .filter(|duration| !duration.is_zero())
         .ok_or_else(|| "expected a duration such as 30s, 10m or 1h30m".to_owned())
 }
 
-pub(super) fn duration_up_to(longest: Duration, text: &str) -> Result<Duration, String> {
-    let allowed = Some(duration(text)?).filter(|duration| *duration <= longest);
+pub(super) fn parse_duration_up_to(longest: Duration, text: &str) -> Result<Duration, String> {
+    let allowed = Some(parse_positive_duration(text)?).filter(|duration| *duration <= longest);
     allowed.ok_or_else(|| format!("expected at most {}", format_duration(longest)))
 }
 
@@ -108,16 +108,16 @@ impl Options {
     ) -> Result<Exit, Error> {
         let agent = AgentClient::from_connection(&self.connection)?;
         let overview = agent.overview().await?;
-        let subject = Subject::resolve(&agent, word).await;
+        let subject = ResolvedArgument::resolve(&agent, word).await;
         let all = agent.instances().await?;
-        let times = DrainTimes {
+        let times = DrainTimeouts {
             timeout,
             wait: self.wait,
             idle: None,
         };
         let send = async |id: &str| agent.set_drain(id, action, times).await;
-        let selected = select(subject.selector(), &overview.hostname, &all.instances);
-        let selected = selected.map_err(|failure| with_container(failure, word, &subject));
+        let selected = select_instance(subject.selector(), &overview.hostname, &all.instances);
+        let selected = selected.map_err(|failure| with_container_hint(failure, word, &subject));
         let (instance, response) = match (selected, subject.container_id()) {
             (Ok(instance), _) if instance.hostname != overview.hostname => {
                 let (timeout, wait) =
@@ -144,17 +144,17 @@ impl Options {
             }
             (Err(failure), _) => return Err(failure),
         };
-        let commanded = response.read()?;
+        let commanded = response.deserialize()?;
         if self.json {
             output.json(&response.text)?;
         } else {
-            output.lines(&self.lines(&commanded, output))?;
+            output.lines(&self.outcome_lines(&commanded, output))?;
         }
         if let Some(instance) = instance.filter(|_| commanded.status == InstanceStatus::Draining) {
             note_sticky_sessions(instance);
         }
         let is_confirmed = match commanded.applied {
-            Some(applied) => is_complete(&applied),
+            Some(applied) => is_confirmed_by_all(&applied),
             // If the agent reports no confirmations, a requested wait counts as unconfirmed.
             None => self.wait.is_none(),
         };
@@ -166,7 +166,7 @@ impl Options {
     }
 
     /// Returns the lines with the outcome and the hosts that have confirmed it.
-    fn lines(&self, commanded: &Commanded, output: &Output) -> Vec<String> {
+    fn outcome_lines(&self, commanded: &Commanded, output: &Output) -> Vec<String> {
         let (id, name, host) = (&commanded.id, &commanded.name, &commanded.hostname);
         if commanded.one_off {
             let outcome = format!(
@@ -184,7 +184,7 @@ impl Options {
             lines.push(output.paint(Colour::Yellow, hint));
         }
         if let Some(applied) = &commanded.applied {
-            lines.extend(confirmations(
+            lines.extend(confirmation_lines(
                 applied,
                 self.wait.unwrap_or_default(),
                 output,
@@ -204,18 +204,18 @@ pub(super) fn note_sticky_sessions(instance: &Instance) {
     }
 }
 
-fn is_complete(applied: &Applied) -> bool {
+fn is_confirmed_by_all(applied: &Applied) -> bool {
     applied.unconfirmed.is_empty() && applied.not_asked.is_empty()
 }
 
 /// Returns output lines that list the hosts that confirmed a command within `wait`, and those that
 /// did not.
-fn confirmations(applied: &Applied, wait: Duration, output: &Output) -> Vec<String> {
+fn confirmation_lines(applied: &Applied, wait: Duration, output: &Output) -> Vec<String> {
     let late = format!("not confirmed within {} by", format_duration(wait));
     let lines = [
-        output.hosts(Colour::Green, "confirmed by", &applied.confirmed),
-        output.hosts(Colour::Red, &late, &applied.unconfirmed),
-        output.hosts(Colour::Yellow, "cannot confirm:", &applied.not_asked),
+        output.format_host_list(Colour::Green, "confirmed by", &applied.confirmed),
+        output.format_host_list(Colour::Red, &late, &applied.unconfirmed),
+        output.format_host_list(Colour::Yellow, "cannot confirm:", &applied.not_asked),
     ];
     lines.into_iter().flatten().collect()
 }
@@ -223,7 +223,7 @@ fn confirmations(applied: &Applied, wait: Duration, output: &Output) -> Vec<Stri
 /// Returns the error for an instance on another host. It suggests the command to run there, since
 /// only an instance's own host can drain it.
 async fn wrong_host_error(agent: &AgentClient, host: &str, what: &str, command: &str) -> Error {
-    let place = address_of(agent, host)
+    let place = host_ip(agent, host)
         .await
         .map(|ip| agent.endpoint.with_host(&ip));
     let from_here = place.map(|place| format!("`{command} --addr {place} --token-file FILE`, or "));
@@ -232,14 +232,14 @@ async fn wrong_host_error(agent: &AgentClient, host: &str, what: &str, command: 
 }
 
 /// Returns the IP address of a host, as the agent knows it.
-async fn address_of(agent: &AgentClient, host: &str) -> Option<String> {
+async fn host_ip(agent: &AgentClient, host: &str) -> Option<String> {
     let hosts = agent.hosts().await.ok()?;
     let member = hosts.hosts.iter().find(|member| member.name == host)?;
     Some(member.ip()?.to_string())
 }
 
 /// If a container has the given name, mentions it in the error of a failed selection.
-fn with_container(failure: Error, word: &str, subject: &Subject<'_>) -> Error {
+fn with_container_hint(failure: Error, word: &str, subject: &ResolvedArgument<'_>) -> Error {
     match (failure.exit, subject.container_with_name()) {
         (_, None) => failure,
         (Exit::Usage, Some(container)) => Error::usage(format!(
@@ -256,11 +256,11 @@ fn with_container(failure: Error, word: &str, subject: &Subject<'_>) -> Error {
 
 /// Selects the single instance that matches an ID, a service name or an ID prefix, preferring
 /// instances on `host`.
-fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instance, Error> {
-    let mut matching = by_name(word, all);
+fn select_instance<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instance, Error> {
+    let mut matching = select_by_name(word, all);
     matching.retain(|instance| !instance.is_gone());
     if matching.is_empty() || all.iter().any(|instance| instance.id == word) {
-        matching = by_id(word, all);
+        matching = select_by_id(word, all);
     }
     if matching.iter().any(|instance| instance.hostname == host) {
         matching.retain(|instance| instance.hostname == host);
@@ -268,8 +268,8 @@ fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instanc
     match matching.as_slice() {
         [] => {
             let mut text =
-                format!("no instance has the ID or the name {word:?}; {ONLY_LOCAL_NAMES}");
-            if word.chars().count() < PREFIX_CHARS_MIN {
+                format!("no instance has the ID or the name {word:?}; {LOCAL_NAMES_HINT}");
+            if word.chars().count() < ID_PREFIX_CHARS_MIN {
                 text.push_str("; an ID prefix needs at least 4 characters");
             }
             Err(Error::msg(text))
@@ -290,7 +290,7 @@ mod tests {
     use api::schema::Instances;
 
     use super::*;
-    use crate::api_client::scripted::{self, Script};
+    use crate::api_client::scripted::{self, ResponseScript};
 
     const INSTANCES: &str = r#"{"version":7,"instances":[
         {"id":"aaaa1111","name":"web","hostname":"web-01","status":"Alive"},
@@ -304,13 +304,13 @@ mod tests {
     const HOSTS: &str = r#"{"version":7,"hosts":[
         {"name":"web-02","address":"10.0.0.2","state":"alive"}]}"#;
 
-    fn script(response: &str) -> Script {
-        Script::default()
-            .v2("overview", OVERVIEW)
-            .v2("instances", INSTANCES)
-            .v2("hosts", HOSTS)
-            .at("/api/v2/instances/aaaa1111/drain", 202, response)
-            .at("/api/v2/instances/aaaa1111/undrain", 202, response)
+    fn script(response: &str) -> ResponseScript {
+        ResponseScript::default()
+            .with_v2_response("overview", OVERVIEW)
+            .with_v2_response("instances", INSTANCES)
+            .with_v2_response("hosts", HOSTS)
+            .with_response("/api/v2/instances/aaaa1111/drain", 202, response)
+            .with_response("/api/v2/instances/aaaa1111/undrain", 202, response)
     }
 
     fn response(applied: &str) -> String {
@@ -332,7 +332,7 @@ mod tests {
             common: Options {
                 subject: Some(subject.to_owned()),
                 wait,
-                connection: scripted::connection(agent),
+                connection: scripted::connection_flags_for(agent),
                 ..Options::default()
             },
         };
@@ -360,7 +360,8 @@ mod tests {
             ),
             ("null", WAIT, Exit::Unconfirmed, ""),
         ] {
-            let (agent, mut heads_rx) = scripted::agent(script(&response(applied))).await;
+            let (agent, mut heads_rx) =
+                scripted::start_mock_agent(script(&response(applied))).await;
             let mut output = Output::buffer();
             let outcome = drained(&agent, "web", wait, &mut output).await;
             assert_eq!(outcome, Ok(exit), "{applied}");
@@ -380,8 +381,8 @@ mod tests {
     async fn container_that_is_no_instance_fails_unless_the_agent_knows_it_as_a_job() {
         let job = r#"{"id":"eeee11112222","name":"web","hostname":"web-01","status":"Unknown","until":null,
             "applied":{},"one_off":true}"#;
-        let script = script("{}").at("/api/v2/instances/eeee11112222/drain", 202, job);
-        let (agent, _heads_rx) = scripted::agent(script).await;
+        let script = script("{}").with_response("/api/v2/instances/eeee11112222/drain", 202, job);
+        let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
         let mut output = Output::buffer();
         let outcome = drained(&agent, "eeee11112222", WAIT, &mut output).await;
         assert_eq!(outcome, Ok(Exit::Ok));
@@ -402,7 +403,7 @@ mod tests {
 
     #[tokio::test]
     async fn instance_on_another_host_fails_with_the_right_command() {
-        let (agent, _heads_rx) = scripted::agent(script("{}")).await;
+        let (agent, _heads_rx) = scripted::start_mock_agent(script("{}")).await;
         let failure = drained(&agent, "cart", WAIT, &mut Output::buffer()).await;
         let port = agent.endpoint.address.port;
         let expected = format!(
@@ -415,7 +416,7 @@ mod tests {
     #[test]
     fn argument_selects_exactly_one_instance() {
         let all: Instances = serde_json::from_str(INSTANCES).unwrap();
-        let select = |word| select(word, "web-01", &all.instances);
+        let select = |word| select_instance(word, "web-01", &all.instances);
         for word in ["aaaa1111", "aaaa1", "web"] {
             assert_eq!(select(word).unwrap().id, "aaaa1111", "{word}");
         }
@@ -435,12 +436,15 @@ mod tests {
 
     #[test]
     fn durations_are_validated_by_the_parser() {
-        assert_eq!(duration("10m"), Ok(Duration::from_secs(600)));
+        assert_eq!(parse_positive_duration("10m"), Ok(Duration::from_secs(600)));
         for text in ["", "0", "-1s", "ten"] {
-            assert!(duration(text).is_err(), "{text}");
+            assert!(parse_positive_duration(text).is_err(), "{text}");
         }
-        assert_eq!(duration_up_to(WAIT_MAX, "5m"), Ok(WAIT_MAX));
-        let error = duration_up_to(WAIT_MAX, "11m").unwrap_err();
+        assert_eq!(
+            parse_duration_up_to(CONFIRMATION_WAIT_MAX, "5m"),
+            Ok(CONFIRMATION_WAIT_MAX)
+        );
+        let error = parse_duration_up_to(CONFIRMATION_WAIT_MAX, "11m").unwrap_err();
         assert_eq!(error, "expected at most 5m0s");
     }
 }

@@ -8,22 +8,25 @@ use crate::{
 };
 
 /// Lists the callers of a service, from a summary of the last hour.
-pub(super) fn lines(service: &str, summary: &TrafficSummary, width: usize) -> Vec<String> {
+pub(super) fn caller_lines(service: &str, summary: &TrafficSummary, width: usize) -> Vec<String> {
     let name = printable(service);
     let figures = summary.services.iter().find(|row| row.name == service);
     let (heading, mut details) = match figures.filter(|figures| !figures.callers.is_empty()) {
         Some(figures) => (
             format!("{name}: callers in the last hour"),
-            table(figures).lines(width.saturating_sub(2)),
+            callers_table(figures).lines(width.saturating_sub(2)),
         ),
-        None => (format!("{name}: {}", coverage::no_calls(summary)), vec![]),
+        None => (
+            format!("{name}: {}", coverage::no_calls_message(summary)),
+            vec![],
+        ),
     };
-    details.extend(coverage::gaps(summary, StatsKind::Callers));
+    details.extend(coverage::coverage_gap_notes(summary, StatsKind::Callers));
     let details = details.iter().map(|line| format!("  {line}"));
     [heading].into_iter().chain(details).collect()
 }
 
-fn table(service: &ServiceTraffic) -> Table {
+fn callers_table(service: &ServiceTraffic) -> Table {
     let unit = match service.unit {
         Unit::Requests => "REQUESTS",
         Unit::Connections => "CONNECTIONS",
@@ -73,9 +76,9 @@ mod tests {
               c, d\u{1b}: no figures: no answer in time
               b (4 min): calls from before the start of the agent are unknown
               a: callers are unknown"#]]
-        .assert_eq(&lines("db", &summary, 80).join("\n"));
+        .assert_eq(&caller_lines("db", &summary, 80).join("\n"));
         let unknown =
             "web: calls are unknown on 2 of 4 hosts; the others had none in the last 4 min";
-        assert_eq!(lines("web", &summary, 80)[0], unknown);
+        assert_eq!(caller_lines("web", &summary, 80)[0], unknown);
     }
 }

@@ -4,7 +4,7 @@
 mod callers;
 
 use api::{
-    explain::{Engine, ExplainContext, explain},
+    explain::{DockerSettings, ExplainContext, explain},
     schema::{Explanation, Services, TrafficSummary, encode},
 };
 use clap::Args;
@@ -15,7 +15,7 @@ use problem::{Error, Exit, Finding, Problem, shell_quote};
 use super::{projects, traffic};
 use crate::{
     api_client::{
-        address::Connection, agent::AgentClient, settings::AgentSettings, subject::Subject,
+        address::Connection, agent::AgentClient, settings::AgentSettings, subject::ResolvedArgument,
     },
     terminal::{
         finding,
@@ -42,7 +42,7 @@ pub struct Options {
 
 /// Output of `--json`.
 #[derive(Debug, serde::Serialize)]
-struct WithTraffic<'a> {
+struct ExplanationWithTraffic<'a> {
     #[serde(flatten)]
     explanation: &'a Explanation,
     /// Calls to the service in the last hour; `None` if the agent is an older one.
@@ -55,26 +55,31 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
-    let subject = Subject::resolve(&agent, &options.subject).await;
-    let explanation = fetch(&agent, subject.announced_selector(), flags).await?;
+    let subject = ResolvedArgument::resolve(&agent, &options.subject).await;
+    let explanation =
+        fetch_explanation(&agent, subject.selector_or_container_name(), flags).await?;
     let service = explanation.service.as_deref();
     if options.json {
         let traffic = match service {
             Some(service) => agent.traffic("1h", Some(service)).await.ok(),
             None => None,
         };
-        output.json(&encode(&WithTraffic {
+        output.json(&encode(&ExplanationWithTraffic {
             explanation: &explanation,
             traffic,
         }))?;
     } else {
-        let mut lines = lines(&explanation, output);
-        if explanation.routed && agent.endpoint.is_this_host() && may_drop_containers() {
+        let mut lines = explanation_lines(&explanation, output);
+        if explanation.routed && agent.endpoint.is_this_host() && may_drop_container_packets() {
             lines.push(FIREWALL_HINT.to_owned());
         }
         if explanation.routed && agent.endpoint.is_this_host() {
-            let warnings = super::doctor::gateways::warnings(&agent).await;
-            lines.extend(warnings.iter().map(|step| finding::line(step, output)));
+            let warnings = super::doctor::gateways::gateway_warnings(&agent).await;
+            lines.extend(
+                warnings
+                    .iter()
+                    .map(|step| finding::format_finding(step, output)),
+            );
         }
         output.lines(&lines)?;
         // Print the traffic last, since a host that is down delays it.
@@ -95,7 +100,7 @@ pub(super) async fn run(
 /// statistics. Returns `None` if the explanation already names the hosts that lack that mode.
 async fn http_hint(agent: &AgentClient, name: &str, explanation: &Explanation) -> Option<String> {
     let mut steps = explanation.parts.iter().flat_map(|part| &part.steps);
-    if !name.contains('/') || steps.any(|step| step.step == routes::MODE_COMPONENT) {
+    if !name.contains('/') || steps.any(|step| step.step == routes::PROXY_MODE_PROBLEM_COMPONENT) {
         return None;
     }
     let Services { services, .. } = agent.services().await.ok()?;
@@ -106,7 +111,7 @@ async fn http_hint(agent: &AgentClient, name: &str, explanation: &Explanation) -
 /// Describes the calls to a service: whether they fail now, and who has made them in the last hour.
 async fn traffic_lines(agent: &AgentClient, service: &str, output: &Output) -> Vec<String> {
     let summaries = tokio::try_join!(
-        agent.traffic(traffic::RECENT_WINDOW, Some(service)),
+        agent.traffic(traffic::RECENT_TRAFFIC_WINDOW, Some(service)),
         agent.traffic("1h", Some(service)),
     );
     let (recent, hour) = match summaries {
@@ -118,22 +123,22 @@ async fn traffic_lines(agent: &AgentClient, service: &str, output: &Output) -> V
     };
     let mut lines = Vec::new();
     for figures in recent.services.iter().filter(|figures| figures.failing) {
-        let problem = Problem::failed("calls", traffic::failed_calls(figures))
+        let problem = Problem::failed("calls", traffic::describe_failed_calls(figures))
             .fix("read the logs of its instances, and see what has changed")
             .run(format!("sidecar history {}", shell_quote(service)));
         lines.push(format!(
             "{}: failing in the last minute",
             printable(service)
         ));
-        let step = finding::line(&Finding::from(problem), output);
+        let step = finding::format_finding(&Finding::from(problem), output);
         lines.push(format!("  {step}"));
     }
-    lines.extend(callers::lines(service, &hour, output.width));
+    lines.extend(callers::caller_lines(service, &hour, output.width));
     lines
 }
 
 /// Returns whether a firewall may drop the packets of this host's containers.
-fn may_drop_containers() -> bool {
+fn may_drop_container_packets() -> bool {
     #[cfg(target_os = "linux")]
     return super::doctor::firewall::may_block_containers();
     #[cfg(not(target_os = "linux"))]
@@ -142,7 +147,7 @@ fn may_drop_containers() -> bool {
 
 /// Returns the agent's explanation. An older agent lacks the endpoint, so this process then builds
 /// the explanation from its other responses.
-async fn fetch(
+async fn fetch_explanation(
     agent: &AgentClient,
     subject: &str,
     flags: &AgentFlags,
@@ -162,31 +167,33 @@ async fn fetch(
         is_tls: agent.endpoint.scheme == "https",
         ..ExplainContext::default()
     };
-    world.failures = agent.failures(&world.select_remote(subject)).await;
-    if world.is_missing(subject)
+    world.failures = agent
+        .fetch_check_failures(&world.select_remote_instances(subject))
+        .await;
+    if world.is_unknown_subject(subject)
         && agent.endpoint.is_this_host()
-        && let Some(engine) = engine(agent, flags).await
+        && let Some(engine) = agent_docker_settings(agent, flags).await
     {
-        world.containers = engine.containers().await;
+        world.containers = engine.list_containers().await;
     }
     Ok(explain(subject, &world))
 }
 
 /// Returns the agent's settings for the Docker daemon. If the agent does not publish its settings,
 /// those of this process are used.
-async fn engine(agent: &AgentClient, flags: &AgentFlags) -> Option<Engine> {
+async fn agent_docker_settings(agent: &AgentClient, flags: &AgentFlags) -> Option<DockerSettings> {
     let config = match AgentSettings::fetch(agent).await {
         Some(settings) => settings.config(&environment()).ok()?,
         None => flags.resolve().ok()?,
     };
-    Some(Engine {
+    Some(DockerSettings {
         endpoint: config.docker,
         naming: config.docker_naming,
         resolver: Resolver::default(),
     })
 }
 
-fn lines(explanation: &Explanation, output: &Output) -> Vec<String> {
+fn explanation_lines(explanation: &Explanation, output: &Output) -> Vec<String> {
     let (mut lines, host) = (Vec::new(), printable(&explanation.host));
     for part in &explanation.parts {
         let verdict = if part.routed {
@@ -196,7 +203,7 @@ fn lines(explanation: &Explanation, output: &Output) -> Vec<String> {
         };
         lines.push(format!("{}: {verdict} on {host}", printable(&part.title)));
         let steps = part.steps.iter();
-        lines.extend(steps.map(|step| format!("  {}", finding::line(step, output))));
+        lines.extend(steps.map(|step| format!("  {}", finding::format_finding(step, output))));
     }
     lines
 }
@@ -206,19 +213,19 @@ mod tests {
     use expect_test::expect;
 
     use super::*;
-    use crate::api_client::scripted::{self, Script};
+    use crate::api_client::scripted::{self, ResponseScript};
 
-    async fn printed(script: Script, subject: &str) -> String {
-        let (agent, _heads_rx) = scripted::agent(script).await;
-        let explanation = fetch(&agent, subject, &AgentFlags::default()).await;
-        lines(&explanation.unwrap(), &Output::buffer()).join("\n")
+    async fn printed(script: ResponseScript, subject: &str) -> String {
+        let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
+        let explanation = fetch_explanation(&agent, subject, &AgentFlags::default()).await;
+        explanation_lines(&explanation.unwrap(), &Output::buffer()).join("\n")
     }
 
     #[tokio::test]
     async fn prints_explanation_without_control_characters() {
         let document = r#"{"subject":"..","host":"web-01","routed":false,"parts":[{"title":"a\u001b[2J",
             "routed":false,"steps":[{"step":"record","state":"failed","what":"gone\u001b[1m"}]}]}"#;
-        let script = Script::default().v2("explain/%2E%2E", document);
+        let script = ResponseScript::default().with_v2_response("explain/%2E%2E", document);
         expect![[r#"
             a\u{1b}[2J: not routed on web-01
               ✗ record   gone\u{1b}[1m"#]]
@@ -232,14 +239,14 @@ mod tests {
             "status":"Unhealthy","updated":"2026-02-03T11:59:00Z",
             "ports":[{"type":"tcp","port":80,"service_port":10080,"ip":"10.0.0.2"}]}]}"#;
         let hosts = r#"{"hosts":[{"name":"web-02","address":"10.0.0.2:7946","state":"alive"}]}"#;
-        let script = Script::default()
-            .v2("overview", overview)
-            .v2("instances", instances)
-            .v2("instances/web-02/aaaa1111", r#"{"failure":"status 503"}"#)
-            .v2("hosts", hosts)
-            .v2("routes", r#"{"routes":[]}"#)
-            .v2("local", "{}")
-            .v2("proxy", "{}");
+        let script = ResponseScript::default()
+            .with_v2_response("overview", overview)
+            .with_v2_response("instances", instances)
+            .with_v2_response("instances/web-02/aaaa1111", r#"{"failure":"status 503"}"#)
+            .with_v2_response("hosts", hosts)
+            .with_v2_response("routes", r#"{"routes":[]}"#)
+            .with_v2_response("local", "{}")
+            .with_v2_response("proxy", "{}");
         let printed = printed(script, "web").await;
         let title = "web aaaa1111 at web-02: not routed on web-01";
         let step = "its check at web-02 fails: status 503";

@@ -14,7 +14,7 @@ impl AgentProcess {
     /// Returns the owner of the gossip port; `None` if this user or this container cannot see it.
     pub(super) fn find(config: &Config) -> Option<Self> {
         // Look up the UDP port, because the proxy process may own the TCP port.
-        let owner = net::port_owner::of(catalog::Protocol::Udp, config.gossip_bind)?;
+        let owner = net::port_owner::find_owner(catalog::Protocol::Udp, config.gossip_bind)?;
         Some(Self(owner.pid))
     }
 

@@ -5,14 +5,14 @@ use clap::Args;
 use problem::{Error, Exit, shell_quote};
 use sys::text::{format_list_up_to, pluralize};
 
-use super::key_agent::KeyAgent;
+use super::key_agent::LocalAgentHandle;
 use crate::{
     api_client::address::Connection,
     terminal::{output::Output, text::short_fingerprints},
 };
 
 /// Maximum number of hosts that a line names.
-const NAMED_MAX: usize = 20;
+const HOSTS_NAMED_MAX: usize = 20;
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -29,8 +29,8 @@ pub struct Options {
 
 pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let command = format!("expel {}", shell_quote(&options.host));
-    let running = KeyAgent::with_join_line(&options.connection, &command).await?;
-    let proof = running.proof(&[])?;
+    let running = LocalAgentHandle::find_with_join_line(&options.connection, &command).await?;
+    let proof = running.create_proof(&[])?;
     let document = running.agent.expel(&options.host, proof).await;
     let document = document.map_err(|failure| match failure.exit {
         Exit::Unreachable => Error::msg(format!(
@@ -40,11 +40,11 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         .with_exit(Exit::Unreachable),
         _ => failure,
     })?;
-    let expelled = document.read()?;
+    let expelled = document.deserialize()?;
     if options.json {
         output.json(&document.text)?;
     } else {
-        output.lines(&report(&expelled))?;
+        output.lines(&expulsion_lines(&expelled))?;
         output.lines(old_proxy_warning(&expelled, &running.hosts).as_slice())?;
     }
     let is_confirmed = expelled.done && expelled.unconfirmed.is_empty();
@@ -55,7 +55,7 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     })
 }
 
-fn report(expelled: &Expelled) -> Vec<String> {
+fn expulsion_lines(expelled: &Expelled) -> Vec<String> {
     let host = match short_fingerprints(&expelled.fingerprints) {
         keys if keys.is_empty() => expelled.name.clone(),
         keys => format!("{} ({keys})", expelled.name),
@@ -70,10 +70,10 @@ fn report(expelled: &Expelled) -> Vec<String> {
     }];
     lines.push(format!(
         "confirmed by {}",
-        format_list_up_to(&expelled.confirmed, NAMED_MAX)
+        format_list_up_to(&expelled.confirmed, HOSTS_NAMED_MAX)
     ));
     if !expelled.away.is_empty() {
-        let away = format_list_up_to(&expelled.away, NAMED_MAX);
+        let away = format_list_up_to(&expelled.away, HOSTS_NAMED_MAX);
         lines.push(match expelled.guest {
             true => format!("offline, and notified when they return: {away}"),
             false => format!("offline, and given the new key when they return: {away}; expel those that must not return"),
@@ -86,7 +86,7 @@ fn report(expelled: &Expelled) -> Vec<String> {
         return lines;
     }
     if !expelled.ended_guests.is_empty() {
-        let guests = format_list_up_to(&expelled.ended_guests, NAMED_MAX);
+        let guests = format_list_up_to(&expelled.ended_guests, HOSTS_NAMED_MAX);
         lines.push(format!(
             "also revoked, because the expelled host invited them: {guests}"
         ));
@@ -118,7 +118,7 @@ fn old_proxy_warning(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
             "an old proxy process (version 0.4) keeps the connections of {} open: on \
              {}, kill every `sidecar proxy-worker` but the newest",
             expelled.name,
-            format_list_up_to(&earlier, NAMED_MAX)
+            format_list_up_to(&earlier, HOSTS_NAMED_MAX)
         )
     })
 }
@@ -156,6 +156,6 @@ mod tests {
             not confirmed: n5 does not answer: timed out
             earlier join lines from `sidecar join-token` no longer work: replace them in images and scripts; current members are not affected
             cancelled: 2 open invitations; `sidecar invite` creates a new one"#]]
-        .assert_eq(&report(&serde_json::from_str(expelled).unwrap()).join("\n"));
+        .assert_eq(&expulsion_lines(&serde_json::from_str(expelled).unwrap()).join("\n"));
     }
 }

@@ -12,12 +12,12 @@ use std::{
 use api::schema::Host;
 use catalog::GuestScope;
 use clap::Args;
-use config::{AgentFlags, advertise::other_addresses, parse::host_port};
+use config::{AgentFlags, advertise::alternative_addresses, parse::host_port};
 use keys::{
     commands::{GuestRequest, InvitationRequest, JoinLineChange},
-    guest_line::GuestLine,
-    roster::{GUEST_PREFIX, USES_MAX},
-    token::{InvitationCredentials, JoinToken, Secret, VARIABLE},
+    guest_line::GuestJoinLine,
+    roster::{GUEST_NAME_PREFIX, INVITATION_USES_MAX},
+    token::{InvitationCredentials, JoinToken, Secret, TOKEN_ENV_VAR},
 };
 use net::host_key::fingerprint_of;
 use problem::{Error, Exit, shell_quote};
@@ -27,49 +27,49 @@ use sys::{
 };
 use zeroize::Zeroizing;
 
-use super::{join::send_join_line, key_agent::KeyAgent};
+use super::{join::send_join_line, key_agent::LocalAgentHandle};
 use crate::{
     api_client::address::Connection,
-    commands::drain::duration_up_to,
+    commands::drain::parse_duration_up_to,
     terminal::output::{Output, print_message},
 };
 
 /// Default validity of a join line: for a host, and for a guest.
-const TTL: Duration = Duration::from_secs(600);
-const GUEST_TTL: Duration = Duration::from_secs(8 * 3600);
+const DEFAULT_HOST_INVITE_TTL: Duration = Duration::from_secs(600);
+const DEFAULT_GUEST_INVITE_TTL: Duration = Duration::from_secs(8 * 3600);
 /// Maximum length of a guest's name, and maximum number of `--only` services in its invitation.
 /// Both are limited because every member stores them.
-const NAME_BYTES_MAX: usize = 48;
-const ONLY_MAX: usize = 64;
+const GUEST_NAME_BYTES_MAX: usize = 48;
+const GUEST_SCOPE_NAMES_MAX: usize = 64;
 /// Maximum validity of a join line.
-const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+const INVITE_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Command line options.
 #[derive(Debug, Args)]
 pub struct Options {
     /// Number of hosts that can join with the invitation.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(USES_MAX)))]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(INVITATION_USES_MAX)))]
     uses: u32,
     /// How long the invitation is valid, up to 720h; default: 10m, or 8h for a guest.
-    #[arg(long, value_name = "DURATION", value_parser = |text: &str| duration_up_to(TTL_MAX, text))]
+    #[arg(long, value_name = "DURATION", value_parser = |text: &str| parse_duration_up_to(INVITE_TTL_MAX, text))]
     ttl: Option<Duration>,
     /// Invite a guest, which uses services through `sidecar connect` without joining the cluster.
     #[arg(long, conflicts_with = "uses")]
     guest: bool,
     /// Limit the guest to this service or project; may be repeated.
-    #[arg(long, value_name = "SERVICE|PROJECT", requires = "guest", value_delimiter = ',', value_parser = scope_name)]
+    #[arg(long, value_name = "SERVICE|PROJECT", requires = "guest", value_delimiter = ',', value_parser = parse_scope_name)]
     only: Vec<String>,
     /// Name the guest guest-NAME; default: a random name.
-    #[arg(long, requires = "guest", value_parser = guest_name)]
+    #[arg(long, requires = "guest", value_parser = parse_guest_name)]
     name: Option<String>,
     /// Address at which the host or guest reaches this member, if it is not the advertised one; may be repeated.
-    #[arg(long, value_name = "HOST[:PORT]", value_parser = member_address)]
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = parse_member_address)]
     via: Vec<String>,
     #[command(flatten)]
     connection: Connection,
 }
 
-fn scope_name(text: &str) -> Result<String, &'static str> {
+fn parse_scope_name(text: &str) -> Result<String, &'static str> {
     let name = text.trim().trim_end_matches('/');
     // An empty list would allow all services.
     match name.len() {
@@ -78,20 +78,20 @@ fn scope_name(text: &str) -> Result<String, &'static str> {
     }
 }
 
-fn guest_name(text: &str) -> Result<String, String> {
-    let name = text.strip_prefix(GUEST_PREFIX).unwrap_or(text);
+fn parse_guest_name(text: &str) -> Result<String, String> {
+    let name = text.strip_prefix(GUEST_NAME_PREFIX).unwrap_or(text);
     let is_plain = name
         .chars()
         .all(|char| char.is_alphanumeric() || "-_.@".contains(char));
-    match is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) {
-        true => Ok(format!("{GUEST_PREFIX}{name}")),
+    match is_plain && (1..=GUEST_NAME_BYTES_MAX).contains(&name.len()) {
+        true => Ok(format!("{GUEST_NAME_PREFIX}{name}")),
         false => Err(format!(
-            "expected 1 to {NAME_BYTES_MAX} letters, digits and -_.@"
+            "expected 1 to {GUEST_NAME_BYTES_MAX} letters, digits and -_.@"
         )),
     }
 }
 
-fn member_address(text: &str) -> Result<String, &'static str> {
+fn parse_member_address(text: &str) -> Result<String, &'static str> {
     let address = host_port(text).map(|_| text.to_owned());
     address.ok_or("expected HOST, HOST:PORT, IP or [IPv6]:PORT")
 }
@@ -105,9 +105,9 @@ pub(crate) async fn run(
     flags: &AgentFlags,
     output: &mut Output,
 ) -> Result<Exit, Error> {
-    if options.only.len() > ONLY_MAX {
+    if options.only.len() > GUEST_SCOPE_NAMES_MAX {
         return Err(Error::usage(format!(
-            "--only has {} names, expected at most {ONLY_MAX}",
+            "--only has {} names, expected at most {GUEST_SCOPE_NAMES_MAX}",
             options.only.len()
         )));
     }
@@ -116,11 +116,11 @@ pub(crate) async fn run(
     } else {
         "invite"
     };
-    let running = KeyAgent::await_start(&options.connection, command).await?;
+    let running = LocalAgentHandle::await_start(&options.connection, command).await?;
     let running = ensure_cluster_key(running, options, flags)
         .await?
         .require_join_line()?;
-    crate::commands::open_api::warn(&running.agent).await;
+    crate::commands::open_api::warn_if_api_is_public(&running.agent).await;
     match options.guest {
         true => invite_guest(options, &running, output).await,
         false => invite_host(options, &running, output).await,
@@ -130,10 +130,10 @@ pub(crate) async fn run(
 /// Makes an agent without a key create a private cluster. While the agent is alone, `--via` also
 /// selects its advertised address.
 async fn ensure_cluster_key(
-    running: KeyAgent,
+    running: LocalAgentHandle,
     options: &Options,
     flags: &AgentFlags,
-) -> Result<KeyAgent, Error> {
+) -> Result<LocalAgentHandle, Error> {
     let via = options.via.first().filter(|_| !options.guest);
     let address = via.and_then(|address| address.parse().ok());
     let (had_key, is_alone) = (running.has_key(), running.hosts.len() == 1);
@@ -148,7 +148,9 @@ async fn ensure_cluster_key(
     let (running, joined) = match send_join_line(running, &options.connection, flags, &order).await
     {
         // An older agent cannot store a join line, and keeps its address.
-        Err(_) if had_key => return KeyAgent::await_start(&options.connection, "invite").await,
+        Err(_) if had_key => {
+            return LocalAgentHandle::await_start(&options.connection, "invite").await;
+        }
         outcome => outcome?,
     };
     if joined.restarts && !had_key {
@@ -162,11 +164,11 @@ async fn ensure_cluster_key(
 
 /// On a host with several networks, suggests another address: the agent cannot know which network
 /// the next host is in.
-fn suggest_other_address(running: &KeyAgent) {
+fn suggest_other_address(running: &LocalAgentHandle) {
     let Some(address) = running.hosts.first().and_then(Host::ip) else {
         return;
     };
-    if let Some(other) = other_addresses(&running.config, address).first() {
+    if let Some(other) = alternative_addresses(&running.config, address).first() {
         print_message(&format!(
             "hosts join at {address}; if they cannot reach that address, \
              run `sidecar invite --via {other}`"
@@ -176,14 +178,14 @@ fn suggest_other_address(running: &KeyAgent) {
 
 async fn invite_guest(
     options: &Options,
-    running: &KeyAgent,
+    running: &LocalAgentHandle,
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let seeds = [options.via.clone(), running.seeds()].concat();
-    let line = GuestLine::new(running.config.cluster_name.clone(), seeds).map_err(rng_error)?;
+    let line = GuestJoinLine::new(running.config.cluster_name.clone(), seeds).map_err(rng_error)?;
     let (fingerprint, only) = (line.fingerprint(), GuestScope(options.only.clone()));
-    let random_name = || format!("{GUEST_PREFIX}{}", &fingerprint.short()[..6]);
-    let ttl = options.ttl.unwrap_or(GUEST_TTL);
+    let random_name = || format!("{GUEST_NAME_PREFIX}{}", &fingerprint.short()[..6]);
+    let ttl = options.ttl.unwrap_or(DEFAULT_GUEST_INVITE_TTL);
     let order = GuestRequest {
         fingerprint,
         name: options.name.clone().unwrap_or_else(random_name),
@@ -193,12 +195,15 @@ async fn invite_guest(
     };
     let known = running.agent.instances().await?;
     let order = Zeroizing::new(json::encode(&order));
-    let guest = running.agent.invite_guest(running.proof(&order)?).await?;
-    output.write(&format!("{VARIABLE}={}\n", *line.encode()))?;
+    let guest = running
+        .agent
+        .invite_guest(running.create_proof(&order)?)
+        .await?;
+    output.write(&format!("{TOKEN_ENV_VAR}={}\n", *line.encode()))?;
     print_message(&format!(
         "with this line, `sidecar connect` reaches {only} for {}; `sidecar \
          expel {}` revokes the access",
-        in_words(ttl),
+        format_duration_in_words(ttl),
         shell_quote(&guest.name)
     ));
     for name in only.0 {
@@ -218,12 +223,12 @@ async fn invite_guest(
 
 async fn invite_host(
     options: &Options,
-    running: &KeyAgent,
+    running: &LocalAgentHandle,
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let (secret, ttl) = (
         Secret::new().map_err(rng_error)?,
-        options.ttl.unwrap_or(TTL),
+        options.ttl.unwrap_or(DEFAULT_HOST_INVITE_TTL),
     );
     let order = InvitationRequest {
         id: fingerprint_of(&secret.0),
@@ -231,7 +236,10 @@ async fn invite_host(
         ttl,
     };
     let order = json::encode(&order);
-    let invitation = running.agent.invite_hosts(running.proof(&order)?).await?;
+    let invitation = running
+        .agent
+        .invite_hosts(running.create_proof(&order)?)
+        .await?;
     let inviter = invitation.by_fingerprint.parse().map_err(Error::msg)?;
     let token = JoinToken {
         key: InvitationCredentials { secret, inviter }.as_key(),
@@ -242,12 +250,12 @@ async fn invite_host(
         cluster_name: running.config.cluster_name.clone(),
         seeds: [options.via.clone(), running.seeds()].concat(),
     };
-    output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
+    output.write(&format!("{TOKEN_ENV_VAR}={}\n", *token.encode()))?;
     print_message(&format!(
         "this line admits {} within {}, through the agent of {}: paste it into `sidecar \
          join` on the new host, or set it in that agent's environment",
         pluralize(options.uses, "host"),
-        in_words(ttl),
+        format_duration_in_words(ttl),
         invitation.by
     ));
     if io::stdout().is_terminal() {
@@ -258,7 +266,7 @@ async fn invite_host(
 }
 
 /// Formats a duration in the largest unit of which it is a whole number: `10 minutes`, `36 hours`.
-fn in_words(duration: Duration) -> String {
+fn format_duration_in_words(duration: Duration) -> String {
     let units = [
         (24 * 3600, "day"),
         (3600, "hour"),
@@ -280,14 +288,14 @@ mod tests {
     #[test]
     fn durations_are_exact_and_in_words() {
         for (duration, words) in [
-            (TTL, "10 minutes"),
-            (GUEST_TTL, "8 hours"),
-            (TTL_MAX, "30 days"),
+            (DEFAULT_HOST_INVITE_TTL, "10 minutes"),
+            (DEFAULT_GUEST_INVITE_TTL, "8 hours"),
+            (INVITE_TTL_MAX, "30 days"),
             (Duration::from_secs(3600), "1 hour"),
             (Duration::from_secs(90), "90 seconds"),
             (Duration::from_millis(1500), "1.5s"),
         ] {
-            assert_eq!(in_words(duration), words);
+            assert_eq!(format_duration_in_words(duration), words);
         }
     }
 }

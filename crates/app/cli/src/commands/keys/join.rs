@@ -14,12 +14,12 @@ use keys::{
     token::{self, JoinToken, TokenError},
 };
 use problem::{Error, Exit, Problem};
-use sys::{json, task::blocking};
+use sys::{json, task::run_blocking_work};
 use zeroize::Zeroizing;
 
 use super::{
-    join_token::service_with_key,
-    key_agent::{KeyAgent, POLL_INTERVAL, state_directory},
+    join_token::systemd_config_with_key,
+    key_agent::{LocalAgentHandle, POLL_INTERVAL, state_directory},
     unreachable_members,
 };
 use crate::{
@@ -32,12 +32,12 @@ use crate::{
 
 /// Retry policy while the agent restarts, joins and starts routing. Its old connections alone may
 /// take 7 s to close.
-const JOIN_RETRY: RetryPolicy = RetryPolicy {
+const JOIN_RETRY_POLICY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(20),
     interval: POLL_INTERVAL,
 };
 /// Maximum length of the standard input.
-const INPUT_BYTES_MAX: u64 = 64 << 10;
+const STDIN_BYTES_MAX: u64 = 64 << 10;
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -66,11 +66,11 @@ pub(crate) async fn run(
         address: None,
         may_leave: options.force,
     };
-    let running = KeyAgent::await_start(&options.connection, "join LINE").await?;
+    let running = LocalAgentHandle::await_start(&options.connection, "join LINE").await?;
     let (running, joined) = send_join_line(running, &options.connection, flags, &order).await?;
     let overview = await_membership(&running.agent, joined.has_peers).await?;
     let hosts = running.agent.hosts().await?;
-    let unreachable = unreachable_members::warning(&hosts.hosts).await;
+    let unreachable = unreachable_members::unreachable_members_warning(&hosts.hosts).await;
     output.table(&hosts_table(hosts))?;
     print_message(match (joined.restarts, joined.has_peers) {
         (true, true) => "this host has joined the cluster",
@@ -100,10 +100,10 @@ fn read_input() -> Result<Zeroizing<String>, Error> {
     let mut text = Zeroizing::new(String::new());
     let read = if io::stdin().is_terminal() {
         print_message("paste the line from `sidecar invite`:");
-        read_pasted(&mut io::stdin().lock(), &mut text)
+        read_pasted_token(&mut io::stdin().lock(), &mut text)
     } else {
         io::stdin()
-            .take(INPUT_BYTES_MAX)
+            .take(STDIN_BYTES_MAX)
             .read_to_string(&mut text)
             .map(drop)
     };
@@ -118,11 +118,13 @@ fn read_input() -> Result<Zeroizing<String>, Error> {
 
 /// Keeps reading lines while the join token is incomplete. Otherwise the rest of a token that was
 /// pasted with line breaks would go to the shell.
-fn read_pasted(input: &mut dyn BufRead, text: &mut String) -> io::Result<()> {
+fn read_pasted_token(input: &mut dyn BufRead, text: &mut String) -> io::Result<()> {
     loop {
         let start = text.len();
         input.read_line(text)?;
-        if text[start..].trim().is_empty() || token::find(text) != Err(TokenError::Checksum) {
+        if text[start..].trim().is_empty()
+            || token::extract_token(text) != Err(TokenError::Checksum)
+        {
             return Ok(());
         }
         if start == 0 {
@@ -133,7 +135,7 @@ fn read_pasted(input: &mut dyn BufRead, text: &mut String) -> io::Result<()> {
 
 /// Extracts the join line from `text`, which may be the whole output of `sidecar invite`.
 fn extract_join_token(text: &str) -> Result<JoinToken, Error> {
-    let token = token::find(text).and_then(|line| JoinToken::parse(&line));
+    let token = token::extract_token(text).and_then(|line| JoinToken::parse(&line));
     token.map_err(|error| {
         let problem =
             Problem::failed("join", "this is not a valid join line for a host").because(error);
@@ -147,13 +149,14 @@ fn extract_join_token(text: &str) -> Result<JoinToken, Error> {
 /// Sends a join request to the agent, which may restart as a result. Returns a fresh handle for the
 /// agent, and its response.
 pub(super) async fn send_join_line(
-    running: KeyAgent,
+    running: LocalAgentHandle,
     connection: &Connection,
     flags: &AgentFlags,
     order: &JoinLineChange,
-) -> Result<(KeyAgent, Joined), Error> {
+) -> Result<(LocalAgentHandle, Joined), Error> {
     if !running.has_key()
-        && (running.settings.0.misnamed_key || service_with_key(flags, true).await?.is_some())
+        && (running.settings.0.misnamed_key
+            || systemd_config_with_key(flags, true).await?.is_some())
     {
         return Err(Error::msg(
             "the agent's settings have an unused gossip key, which would take precedence \
@@ -164,10 +167,10 @@ pub(super) async fn send_join_line(
     // requests. A locking error is ignored: writing the proof file then fails too, and reports the
     // reason.
     let directory = state_directory(&running.config)?.to_owned();
-    let _lock = blocking(move || command_proof::lock(&directory)).await;
+    let _lock = run_blocking_work(move || command_proof::lock_key_commands(&directory)).await;
     let before = running.agent.overview().await?;
     let order = Zeroizing::new(json::encode(order));
-    let joined = match running.agent.join(running.proof(&order)?).await {
+    let joined = match running.agent.join(running.create_proof(&order)?).await {
         Err(failure) if failure.is_not_found() => {
             return Err(Error::msg(format!(
                 "the running agent has version {}, which takes a join line only as SIDECAR_JOIN: restart it with this binary",
@@ -177,7 +180,7 @@ pub(super) async fn send_join_line(
         answer => answer?,
     };
     if joined.restarts {
-        poll(&running.agent, |overview| {
+        poll_overview_until(&running.agent, |overview| {
             overview.started != before.started
         })
         .await
@@ -189,7 +192,7 @@ pub(super) async fn send_join_line(
         })?;
     }
     Ok((
-        KeyAgent::await_start(connection, &running.command).await?,
+        LocalAgentHandle::await_start(connection, &running.command).await?,
         joined,
     ))
 }
@@ -198,7 +201,7 @@ pub(super) async fn send_join_line(
 /// joined but still waits for a local component.
 async fn await_membership(agent: &AgentClient, has_peers: bool) -> Result<Overview, Error> {
     let is_member = |overview: &Overview| !has_peers || overview.hosts.alive > 1;
-    match poll(agent, |overview| {
+    match poll_overview_until(agent, |overview| {
         is_member(overview) && overview.status.ready
     })
     .await
@@ -225,7 +228,7 @@ async fn await_membership(agent: &AgentClient, has_peers: bool) -> Result<Overvi
 
 /// Polls until the overview satisfies `is_reached`. On timeout, the error holds the last overview
 /// received.
-async fn poll(
+async fn poll_overview_until(
     agent: &AgentClient,
     is_reached: impl Fn(&Overview) -> bool,
 ) -> Result<Overview, Option<Box<Overview>>> {
@@ -239,7 +242,7 @@ async fn poll(
         last = Some(Box::new(overview));
         Err(())
     };
-    let reached = JOIN_RETRY.run(attempt, |()| true).await;
+    let reached = JOIN_RETRY_POLICY.run(attempt, |()| true).await;
     reached.map_err(|()| last)
 }
 
@@ -290,7 +293,7 @@ mod tests {
         }
         for pasted in [format!("{head}\n{tail}\n"), format!("{head}\n\n")] {
             let mut text = String::new();
-            read_pasted(&mut format!("{pasted}ls\n").as_bytes(), &mut text).unwrap();
+            read_pasted_token(&mut format!("{pasted}ls\n").as_bytes(), &mut text).unwrap();
             assert_eq!(text, pasted);
         }
         let failure = extract_join_token(&line[..line.len() - 2])

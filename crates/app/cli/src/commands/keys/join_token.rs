@@ -20,21 +20,23 @@ use api::schema::{HostKind, HostProblem};
 use clap::Args;
 use config::{
     AgentFlags, Config, ResolvePurpose, Seed, UserDirectories,
-    advertise::{advertise_address, other_addresses},
+    advertise::{advertise_address, alternative_addresses},
     service::RESTART_COMMAND,
 };
 use keys::{
-    join::key_probe::{ProbeTarget, is_accepted},
+    join::key_probe::{ProbeTarget, member_accepts_key},
     key_document::{KeyDocument, Protection, StoredKeys},
     key_file::{self, GossipKeys},
     rotation::new_key,
-    store::{join_line_file::LINE_FILE, state_files},
-    token::{JoinToken, VARIABLE},
+    store::{join_line_file::JOIN_LINE_FILE_NAME, state_files},
+    token::{JoinToken, TOKEN_ENV_VAR},
 };
 use problem::{Error, Exit, shell_quote};
 use sys::files::private_directory;
 
-use super::key_agent::{KeyAgent, OTHER_DIRECTORY, keys_file_error, seeds, state_directory};
+use super::key_agent::{
+    LocalAgentHandle, OTHER_STATE_DIRECTORY_TEXT, format_seeds, keys_file_error, state_directory,
+};
 use crate::{
     api_client::address::{Connection, connect_address},
     packaged::{PackagedService, ServiceRole},
@@ -68,21 +70,21 @@ pub(crate) async fn run(
     flags: &AgentFlags,
     output: &mut Output,
 ) -> Result<Exit, Error> {
-    let running = KeyAgent::find(&options.connection, &options.command()).await?;
-    if let Some(change) = options.change() {
+    let running = LocalAgentHandle::find(&options.connection, &options.command_line()).await?;
+    if let Some(change) = options.key_change_flag() {
         let text = "no agent runs on this host: start it first (`sudo systemctl start sidecar`), \
          because the agent distributes the keys to the other hosts";
         let running = running
             .as_ref()
             .ok_or_else(|| Error::msg(text).with_exit(Exit::Unreachable))?;
-        let is_complete = options.request(change, running).await?;
+        let is_complete = options.request_key_change(change, running).await?;
         if !is_complete {
             return Ok(Exit::No);
         }
         if options.open {
             print_message(&format!(
                 "gossip is in plain text; now remove SIDECAR_JOIN on one host at a time, and any \
-                 {LINE_FILE} in its state directory, set SIDECAR_SEEDS, and restart the agent"
+                 {JOIN_LINE_FILE_NAME} in its state directory, set SIDECAR_SEEDS, and restart the agent"
             ));
             return Ok(Exit::Ok);
         }
@@ -91,7 +93,7 @@ pub(crate) async fn run(
     let mut token = current_token(running, flags).await?;
     let becomes_private = options.private && !token.is_private;
     token.is_private |= options.private;
-    output.write(&format!("{VARIABLE}={}\n", *token.encode()))?;
+    output.write(&format!("{TOKEN_ENV_VAR}={}\n", *token.encode()))?;
     if token.is_open && token.is_private {
         print_message(
             "hosts with this line cannot reach instances on hosts without a key; to avoid that, \
@@ -113,15 +115,18 @@ pub(crate) async fn run(
 
 /// Returns the join token of this host's cluster. The running agent's key takes precedence over one
 /// in the settings of the systemd service.
-async fn current_token(running: Option<KeyAgent>, flags: &AgentFlags) -> Result<JoinToken, Error> {
-    let written = if running.as_ref().is_some_and(KeyAgent::has_key) {
+async fn current_token(
+    running: Option<LocalAgentHandle>,
+    flags: &AgentFlags,
+) -> Result<JoinToken, Error> {
+    let written = if running.as_ref().is_some_and(LocalAgentHandle::has_key) {
         None
     } else {
-        service_with_key(flags, running.is_some()).await?
+        systemd_config_with_key(flags, running.is_some()).await?
     };
     let own = match flags.resolve_for(ResolvePurpose::Keyless) {
         Ok(own) if !own.user_directories.may_hold_keys() => {
-            flags.resolve_in(ResolvePurpose::Keyless, &UserDirectories::default())
+            flags.resolve_with_directories(ResolvePurpose::Keyless, &UserDirectories::default())
         }
         own => own,
     };
@@ -129,7 +134,7 @@ async fn current_token(running: Option<KeyAgent>, flags: &AgentFlags) -> Result<
         return token_without_agent(&config).await;
     }
     if let Some(running) = running {
-        return running.token(own.ok()).await;
+        return running.cluster_join_token(own.ok()).await;
     }
     match own {
         Ok(config) => token_without_agent(&config).await,
@@ -145,7 +150,7 @@ async fn current_token(running: Option<KeyAgent>, flags: &AgentFlags) -> Result<
 /// # Errors
 /// If the service's settings file contains a key that the agent would ignore. Generating a new key
 /// would then create a second cluster.
-pub(super) async fn service_with_key(
+pub(super) async fn systemd_config_with_key(
     flags: &AgentFlags,
     is_running: bool,
 ) -> Result<Option<Config>, Error> {
@@ -165,7 +170,7 @@ pub(super) async fn service_with_key(
         return Ok(None);
     }
     let config = packaged
-        .resolve()
+        .resolve_config()
         .ok()
         .filter(|_| settings.effective_key_location().is_some());
     if config.is_none() {
@@ -183,14 +188,14 @@ pub(super) async fn service_with_key(
 }
 
 /// Result of testing a key against the agent's gossip port.
-enum KeyTest {
+enum KeyTestResult {
     Accepted,
     Rejected,
     Unanswered,
 }
 
 impl Options {
-    fn change(&self) -> Option<&'static str> {
+    fn key_change_flag(&self) -> Option<&'static str> {
         match (self.rotate, self.finish, self.open) {
             (true, ..) => Some("rotate"),
             (_, true, _) => Some("finish"),
@@ -200,8 +205,8 @@ impl Options {
     }
 
     /// Returns this subcommand with its key-change flags, for use in messages.
-    fn command(&self) -> String {
-        let change = self.change().map(|change| format!(" --{change}"));
+    fn command_line(&self) -> String {
+        let change = self.key_change_flag().map(|change| format!(" --{change}"));
         let without = self
             .without
             .iter()
@@ -214,8 +219,12 @@ impl Options {
 
     /// Asks the agent to change the keys, and prints the hosts that did not apply the change.
     /// Returns whether it is complete.
-    async fn request(&self, change: &str, running: &KeyAgent) -> Result<bool, Error> {
-        let (agent, proof) = (&running.agent, running.proof(&[])?);
+    async fn request_key_change(
+        &self,
+        change: &str,
+        running: &LocalAgentHandle,
+    ) -> Result<bool, Error> {
+        let (agent, proof) = (&running.agent, running.create_proof(&[])?);
         let report = agent.change_keys(change, &self.without, proof).await?;
         for HostProblem { name, problem } in &report.hosts {
             print_message(&format!("{name} {problem}"));
@@ -245,23 +254,23 @@ impl Options {
     }
 }
 
-impl KeyAgent {
+impl LocalAgentHandle {
     /// Returns the token of the agent's cluster. `own` is the configuration of this process.
-    async fn token(&self, own: Option<Config>) -> Result<JoinToken, Error> {
+    async fn cluster_join_token(&self, own: Option<Config>) -> Result<JoinToken, Error> {
         // The API does not reveal the agent's keys, but this process's environment may have the
         // same ones.
         let own = own.map_or(GossipKeys::None, |own| own.gossip_security.keys);
         let (of_agent, path) = match &self.config.gossip_security.keys {
             keys @ GossipKeys::File(path) => (configured_keys(keys, None).await, Some(&**path)),
             _ if self.has_secret("SIDECAR_GOSSIP_KEY") => (Ok(None), None),
-            _ if self.has_secret(VARIABLE) => {
+            _ if self.has_secret(TOKEN_ENV_VAR) => {
                 let directory = self.config.state_dir.as_deref();
                 (
                     stored_keys(directory).map(|keys| keys.map(|keys| keys.document)),
                     directory,
                 )
             }
-            _ => return Ok(self.with_key(&self.initial_keys()?)),
+            _ => return Ok(self.token_with_key(&self.initial_keys()?)),
         };
         let own = configured_keys(&own, None).await.ok().flatten();
         let is_shared = path.and_then(|path| self.sees_same_file(path));
@@ -270,14 +279,16 @@ impl KeyAgent {
         for (keys, is_shared) in candidates {
             let Some(keys) = keys else { continue };
             reason = match self.test_key(&keys).await {
-                KeyTest::Accepted => return Ok(self.with_key(&keys)),
+                KeyTestResult::Accepted => return Ok(self.token_with_key(&keys)),
                 // No response, perhaps because SIDECAR_GOSSIP_ALLOW excludes this host. Trust the
                 // key anyway, as it comes from the agent's own file.
-                KeyTest::Unanswered if is_shared == Some(true) => return Ok(self.with_key(&keys)),
-                KeyTest::Unanswered => {
+                KeyTestResult::Unanswered if is_shared == Some(true) => {
+                    return Ok(self.token_with_key(&keys));
+                }
+                KeyTestResult::Unanswered => {
                     "cannot test the key: the gossip port does not answer this host (SIDECAR_GOSSIP_ALLOW)"
                 }
-                KeyTest::Rejected => {
+                KeyTestResult::Rejected => {
                     "the running agent uses a different key from the one that this shell finds"
                 }
             };
@@ -289,7 +300,7 @@ impl KeyAgent {
     }
 
     /// Tests a key at the bound gossip address, or at the advertised one if only that responds.
-    async fn test_key(&self, keys: &KeyDocument) -> KeyTest {
+    async fn test_key(&self, keys: &KeyDocument) -> KeyTestResult {
         let own = self.hosts.first();
         let announced = own.and_then(|host| host.address.as_ref()?.parse().ok());
         let bound = connect_address(self.config.gossip_bind);
@@ -305,20 +316,20 @@ impl KeyAgent {
                 cluster: &self.config.cluster_name,
                 label: &self.config.gossip_security.label,
             };
-            match is_accepted(Some(keys.primary()), receiver).await {
-                Some(true) => return KeyTest::Accepted,
-                Some(false) => return KeyTest::Rejected,
+            match member_accepts_key(Some(keys.primary()), receiver).await {
+                Some(true) => return KeyTestResult::Accepted,
+                Some(false) => return KeyTestResult::Rejected,
                 None => {}
             }
         }
-        KeyTest::Unanswered
+        KeyTestResult::Unanswered
     }
 
     /// Returns the keys with which to restart an agent that gossips in plain text.
     fn initial_keys(&self) -> Result<KeyDocument, Error> {
         let directory = state_directory(&self.config)?;
         if self.sees_same_file(directory) == Some(false) || self.settings.is_in_other_netns() {
-            return Err(self.no_access_error(OTHER_DIRECTORY));
+            return Err(self.no_access_error(OTHER_STATE_DIRECTORY_TEXT));
         }
         let lost = self
             .hosts
@@ -335,15 +346,15 @@ impl KeyAgent {
                 "the running agent has no key yet: restart it with this line, or paste the line into `sidecar join`",
             );
         }
-        let keys = stored_or_new(directory, self.hosts.len() > 1)?;
+        let keys = load_or_create_keys(directory, self.hosts.len() > 1)?;
         if self.settings.user_directories().state.is_some() {
             give_keys_to_owner(directory).map_err(|error| keys_file_error(directory, &error))?;
         }
         Ok(keys)
     }
 
-    fn with_key(&self, keys: &KeyDocument) -> JoinToken {
-        token(keys, &self.config, self.seeds())
+    fn token_with_key(&self, keys: &KeyDocument) -> JoinToken {
+        build_token(keys, &self.config, self.seeds())
     }
 }
 
@@ -358,7 +369,7 @@ async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
                     Error::msg(format!("cannot use {}: {error}", path.display()))
                 })?;
             }
-            stored_or_new(state_directory(config)?, false)?
+            load_or_create_keys(state_directory(config)?, false)?
         }
     };
     let address = advertise_address(config).map_err(|error| {
@@ -366,7 +377,7 @@ async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
             "{error:#}; set SIDECAR_ADVERTISE_IP to the address at which other hosts reach this one"
         ))
     })?;
-    if let Some(other) = other_addresses(config, address).first() {
+    if let Some(other) = alternative_addresses(config, address).first() {
         print_message(&format!(
             "hosts join at {address}; if they cannot reach that address, run `SIDECAR_ADVERTISE_IP={other} sidecar join-token`"
         ));
@@ -377,10 +388,10 @@ async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
     };
     let others = config.seeds.iter().filter(|seed| **seed != own);
     let addresses = [&own].into_iter().chain(others).map(Seed::to_string);
-    Ok(token(&keys, config, seeds(addresses)))
+    Ok(build_token(&keys, config, format_seeds(addresses)))
 }
 
-fn token(keys: &KeyDocument, config: &Config, seeds: Vec<String>) -> JoinToken {
+fn build_token(keys: &KeyDocument, config: &Config, seeds: Vec<String>) -> JoinToken {
     JoinToken {
         key: keys.primary().clone(),
         is_invitation: false,
@@ -404,7 +415,7 @@ async fn configured_keys(
         }
         return Ok(Some(keys));
     }
-    let keyring = key_file::load(keys).await;
+    let keyring = key_file::load_keyring(keys).await;
     let keyring = keyring.map_err(|error| Error::msg(error.to_string()))?;
     Ok(keyring.map(|keyring| KeyDocument::new(keyring.primary().clone(), false)))
 }
@@ -413,12 +424,12 @@ fn stored_keys(directory: Option<&Path>) -> Result<Option<StoredKeys>, Error> {
     let Some(directory) = directory else {
         return Ok(None);
     };
-    state_files::read(directory).map_err(|error| keys_file_error(directory, &error))
+    state_files::read_stored_keys(directory).map_err(|error| keys_file_error(directory, &error))
 }
 
 /// Returns the keys in the state directory, or generates and stores new ones. `is_open` means that
 /// the cluster already runs and gossips in plain text.
-fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
+fn load_or_create_keys(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
     let keys = stored_keys(Some(directory))?.map(|stored| stored.document);
     // If the cluster gossips in plain text, ignore stored keys that require encryption. They are
     // leftovers: an agent that started with them would lose contact, and other hosts may have newer
@@ -473,8 +484,8 @@ mod tests {
         async fn token_in_plain_text(&self) -> JoinToken {
             let host = |name: &str| json!({ "name": name, "state": "alive", "kind": "sidecar" });
             let hosts = serde_json::from_value(json!([host("h1"), host("h2"), host("h3")]));
-            let running = KeyAgent::scripted(self.config(&[]), hosts.unwrap());
-            running.token(None).await.unwrap()
+            let running = LocalAgentHandle::for_tests(self.config(&[]), hosts.unwrap());
+            running.cluster_join_token(None).await.unwrap()
         }
 
         /// Keys that the agent has stored.
@@ -491,7 +502,10 @@ mod tests {
                 cluster: "default",
                 label: "",
             };
-            KeyStore::open(directory, token, host).unwrap().0.document()
+            KeyStore::open(directory, token, host)
+                .unwrap()
+                .0
+                .key_document()
         }
 
         fn store(&self, document: KeyDocument) {
@@ -534,10 +548,10 @@ mod tests {
         let host = OwnHost::new();
         let older = host.token().await;
         let document = KeyDocument::from_token(&older);
-        let document = document.with_next(new_key().unwrap()).unwrap();
-        let document = document.with_next_in_use();
+        let document = document.with_next_key(new_key().unwrap()).unwrap();
+        let document = document.with_next_key_as_primary();
         host.store(document.clone());
-        let config = host.config(&[(VARIABLE, &older.encode())]);
+        let config = host.config(&[(TOKEN_ENV_VAR, &older.encode())]);
         let printed = token_without_agent(&config).await.unwrap();
         assert_eq!(printed.key, *document.primary());
     }
@@ -549,12 +563,12 @@ mod tests {
         assert!(!token.is_private);
         token.is_private = true;
         let line = token.encode();
-        let private = host.config(&[(VARIABLE, &line)]);
+        let private = host.config(&[(TOKEN_ENV_VAR, &line)]);
         let setting = "  * SIDECAR_PRIVATE: true (environment, SIDECAR_JOIN)".to_owned();
-        assert!(private.lines().contains(&setting) && private.warnings.is_empty());
+        assert!(private.display_lines().contains(&setting) && private.warnings.is_empty());
         assert_eq!(token_without_agent(&private).await.unwrap(), token);
 
-        let overridden = host.config(&[(VARIABLE, &line), ("SIDECAR_PRIVATE", "false")]);
+        let overridden = host.config(&[(TOKEN_ENV_VAR, &line), ("SIDECAR_PRIVATE", "false")]);
         assert!(overridden.warnings[0].starts_with("SIDECAR_PRIVATE=false overrides"));
         assert!(!token_without_agent(&overridden).await.unwrap().is_private);
     }
@@ -566,7 +580,7 @@ mod tests {
         let printed = token_without_agent(&config).await.unwrap();
         assert_eq!(printed.seeds, ["10.77.0.1", "10.77.0.10", "10.77.0.2:7950"]);
         let line = printed.encode();
-        let reader = host.config(&[(VARIABLE, &line), ("SIDECAR_BIND_PORT", "7950")]);
+        let reader = host.config(&[(TOKEN_ENV_VAR, &line), ("SIDECAR_BIND_PORT", "7950")]);
         let seeds: Vec<String> = reader.seeds.iter().map(ToString::to_string).collect();
         let expected = ["10.77.0.1:7946", "10.77.0.10:7946", "10.77.0.2:7950"];
         assert_eq!(seeds, expected);

@@ -4,11 +4,11 @@
 use std::{io, path::Path, time::Duration};
 
 use api::schema::{Host, HostKind, HostState};
-use config::{Config, HIDDEN, environment};
+use config::{Config, HIDDEN_PLACEHOLDER, environment};
 use keys::{
     key_file::GossipKeys,
-    store::{command_proof::Proof, state_files::KEYS_FILE},
-    token::{SEED_PORT, VARIABLE},
+    store::{command_proof::CommandProof, state_files::KEYS_FILE},
+    token::{DEFAULT_SEED_PORT, TOKEN_ENV_VAR},
 };
 use net::api_beacon;
 use problem::{Error, Exit};
@@ -19,19 +19,19 @@ use crate::api_client::{
 };
 
 /// Maximum number of seeds in a join line: one that responds is enough.
-const SEEDS_MAX: usize = 3;
+const JOIN_LINE_SEEDS_MAX: usize = 3;
 /// Retry policy for an agent that has just been started.
-const START_RETRY: RetryPolicy = RetryPolicy {
+const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(3),
     interval: POLL_INTERVAL,
 };
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Error reason for an agent whose state directory differs from this shell's.
-pub(super) const OTHER_DIRECTORY: &str =
+pub(super) const OTHER_STATE_DIRECTORY_TEXT: &str =
     "the running agent does not use the state directory of this shell";
 
 /// The running agent of this host.
-pub(super) struct KeyAgent {
+pub(super) struct LocalAgentHandle {
     pub(super) agent: AgentClient,
     pub(super) settings: AgentSettings,
     pub(super) config: Config,
@@ -44,13 +44,13 @@ pub(super) struct KeyAgent {
     pub(super) command: String,
 }
 
-impl KeyAgent {
+impl LocalAgentHandle {
     /// Finds this host's agent; `None` if none is running. Fails if its cluster has excluded it.
     pub(super) async fn find(
         connection: &Connection,
         command: &str,
     ) -> Result<Option<Self>, Error> {
-        let running = Self::find_any(connection, command).await?;
+        let running = Self::find_even_if_excluded(connection, command).await?;
         running.map(Self::require_admitted).transpose()
     }
 
@@ -58,11 +58,11 @@ impl KeyAgent {
     /// cluster has excluded it.
     pub(super) async fn await_start(connection: &Connection, command: &str) -> Result<Self, Error> {
         let find = async || {
-            Self::find_any(connection, command)
+            Self::find_even_if_excluded(connection, command)
                 .await?
                 .ok_or_else(no_agent_error)
         };
-        START_RETRY
+        AGENT_START_RETRY
             .run(find, |failure| failure.exit == Exit::Unreachable)
             .await
     }
@@ -74,7 +74,10 @@ impl KeyAgent {
         }
     }
 
-    async fn find_any(connection: &Connection, command: &str) -> Result<Option<Self>, Error> {
+    async fn find_even_if_excluded(
+        connection: &Connection,
+        command: &str,
+    ) -> Result<Option<Self>, Error> {
         let agent = AgentClient::from_connection(connection)?;
         if !agent.endpoint.is_this_host() {
             let name = command.split(' ').next().unwrap_or_default();
@@ -85,14 +88,17 @@ impl KeyAgent {
             return Err(Error::usage(text));
         }
         let port = agent.endpoint.address.port;
-        let failure = match Self::load(agent, command).await {
+        let failure = match Self::fetch_from_api(agent, command).await {
             Ok(running) => return Ok(Some(running)),
             Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
             Err(failure) => failure,
         };
         // An agent may be running even if this process cannot reach it, for example without its TLS
         // certificate.
-        if !api_beacon::published().iter().any(|api| api.port() == port) {
+        if !api_beacon::published_addresses()
+            .iter()
+            .any(|api| api.port() == port)
+        {
             return Ok(None);
         }
         let remedy = container_remedy(None, command);
@@ -101,18 +107,18 @@ impl KeyAgent {
     }
 
     /// Finds this host's agent. Fails unless it is running and has a join line.
-    pub(super) async fn with_join_line(
+    pub(super) async fn find_with_join_line(
         connection: &Connection,
         command: &str,
     ) -> Result<Self, Error> {
-        let running = Self::find_any(connection, command).await?;
+        let running = Self::find_even_if_excluded(connection, command).await?;
         running.ok_or_else(no_agent_error)?.require_join_line()
     }
 
     /// Checks that the agent has a join line, and that its cluster has not excluded it.
     pub(super) fn require_join_line(self) -> Result<Self, Error> {
         let running = self.require_admitted()?;
-        if running.has_secret(VARIABLE) {
+        if running.has_secret(TOKEN_ENV_VAR) {
             return Ok(running);
         }
         Err(Error::msg(match running.has_key() {
@@ -126,14 +132,14 @@ impl KeyAgent {
         }))
     }
 
-    async fn load(agent: AgentClient, command: &str) -> Result<Self, Error> {
+    async fn fetch_from_api(agent: AgentClient, command: &str) -> Result<Self, Error> {
         let settings = AgentSettings(agent.settings().await?);
         let unknown = "the running agent has settings that this version does not know; \
                        run the command with the agent's own binary";
         let config = settings.config(&environment());
         let config = config.map_err(|_| Error::msg(unknown))?;
         // Older agents lack this endpoint.
-        let exclusion = agent.exclusion().await.unwrap_or_default();
+        let exclusion = agent.key_exclusion_reason().await.unwrap_or_default();
         let mut hosts = agent.hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);
         hosts.sort_by_key(|host| !host.own);
@@ -153,13 +159,13 @@ impl KeyAgent {
 
     pub(super) fn has_key(&self) -> bool {
         self.config.gossip_security.keys != GossipKeys::None
-            || self.has_secret(VARIABLE)
+            || self.has_secret(TOKEN_ENV_VAR)
             || self.has_secret("SIDECAR_GOSSIP_KEY")
     }
 
     /// Whether a secret variable is set. The agent reports only that, and not the value.
     pub(super) fn has_secret(&self, name: &str) -> bool {
-        self.settings.value(name) == Some(HIDDEN)
+        self.settings.value(name) == Some(HIDDEN_PLACEHOLDER)
     }
 
     /// Returns the seed addresses for a join line, this host's first.
@@ -168,7 +174,7 @@ impl KeyAgent {
             .hosts
             .iter()
             .filter(|host| host.kind == HostKind::Sidecar);
-        seeds(agents.filter_map(|host| host.address.clone()))
+        format_seeds(agents.filter_map(|host| host.address.clone()))
     }
 
     /// Whether a path refers to the same file here as for the agent; `None` if the agent's process
@@ -185,12 +191,12 @@ impl KeyAgent {
 
     /// Writes the single-use proof file that authorises one request to the agent and carries
     /// `content`.
-    pub(super) fn proof(&self, content: &[u8]) -> Result<Option<Proof>, Error> {
+    pub(super) fn create_proof(&self, content: &[u8]) -> Result<Option<CommandProof>, Error> {
         let directory = state_directory(&self.config)?;
         if self.sees_same_file(directory) == Some(false) {
-            return Err(self.no_access_error(OTHER_DIRECTORY));
+            return Err(self.no_access_error(OTHER_STATE_DIRECTORY_TEXT));
         }
-        match Proof::create(directory, content) {
+        match CommandProof::create(directory, content) {
             Ok(proof) => Ok(Some(proof)),
             // The agent has no directory for proof files. Send the request without one, so that the
             // agent reports the reason.
@@ -199,9 +205,9 @@ impl KeyAgent {
         }
     }
 
-    /// Returns a `KeyAgent` for tests, without contacting an agent.
+    /// Returns a `LocalAgentHandle` for tests, without contacting an agent.
     #[cfg(test)]
-    pub(super) fn scripted(config: Config, hosts: Vec<Host>) -> Self {
+    pub(super) fn for_tests(config: Config, hosts: Vec<Host>) -> Self {
         Self {
             agent: AgentClient::from_connection(&Connection::default()).unwrap(),
             settings: sys::json::decode(r#"{"settings":[]}"#).unwrap(),
@@ -229,13 +235,14 @@ fn container_remedy(process: Option<AgentProcess>, command: &str) -> String {
 }
 
 /// Returns the first few addresses in join line format, without the default port.
-pub(super) fn seeds(addresses: impl Iterator<Item = String>) -> Vec<String> {
-    let without_default_port = |seed: String| match seed.strip_suffix(&format!(":{SEED_PORT}")) {
-        Some(host) => host.trim_matches(['[', ']']).to_owned(),
-        None => seed,
-    };
+pub(super) fn format_seeds(addresses: impl Iterator<Item = String>) -> Vec<String> {
+    let without_default_port =
+        |seed: String| match seed.strip_suffix(&format!(":{DEFAULT_SEED_PORT}")) {
+            Some(host) => host.trim_matches(['[', ']']).to_owned(),
+            None => seed,
+        };
     addresses
-        .take(SEEDS_MAX)
+        .take(JOIN_LINE_SEEDS_MAX)
         .map(without_default_port)
         .collect()
 }

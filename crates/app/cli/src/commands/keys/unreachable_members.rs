@@ -14,18 +14,18 @@ use crate::terminal::text::printable;
 /// Timeout of a connection. The kernel repeats a lost SYN twice in this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of members that are tested, and that the warning names.
-const TESTED_MAX: usize = 128;
-const NAMED_MAX: usize = 4;
+const MEMBERS_TESTED_MAX: usize = 128;
+const MEMBERS_NAMED_MAX: usize = 4;
 
 /// Returns the warning about the live members to which this host cannot connect, if there are any.
-pub(super) async fn warning(hosts: &[Host]) -> Option<String> {
+pub(super) async fn unreachable_members_warning(hosts: &[Host]) -> Option<String> {
     let is_peer =
         |host: &&Host| !host.own && matches!(host.state, HostState::Alive | HostState::Suspect);
-    let peers = hosts.iter().filter(is_peer).take(TESTED_MAX);
+    let peers = hosts.iter().filter(is_peer).take(MEMBERS_TESTED_MAX);
     let tests: Vec<_> = peers
         .filter_map(|peer| {
             let address = peer.address.as_ref()?.parse().ok()?;
-            Some((&peer.name, address, sys::task::spawn(connects(address))))
+            Some((&peer.name, address, sys::task::spawn(can_connect(address))))
         })
         .collect();
     let mut unreachable = Vec::new();
@@ -38,12 +38,12 @@ pub(super) async fn warning(hosts: &[Host]) -> Option<String> {
         format!(
             "warning: this host cannot connect to {}, so it cannot use the services there; on each such member, open that \
              port, or set SIDECAR_ADVERTISE_IP to an address that all hosts reach and restart the agent",
-            format_list_up_to(&unreachable, NAMED_MAX)
+            format_list_up_to(&unreachable, MEMBERS_NAMED_MAX)
         )
     })
 }
 
-async fn connects(address: SocketAddr) -> bool {
+async fn can_connect(address: SocketAddr) -> bool {
     matches!(
         timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await,
         Ok(Ok(_))

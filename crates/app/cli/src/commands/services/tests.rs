@@ -1,7 +1,7 @@
 use expect_test::expect;
 
 use super::*;
-use crate::api_client::scripted::{self, Script};
+use crate::api_client::scripted::{self, ResponseScript};
 
 const SERVICES: &str = r#"{"version":7,"services":[
     {"name":"orders-db","instances":{"alive":1},"hosts":1,"service_ports":[10432],"mode":"tcp"},
@@ -18,11 +18,11 @@ const WEB: &str = r#"{"version":7,"instances":[
 const OVERVIEW: &str = r#"{"hostname":"web-01","cluster_name":"lab","ready":true,
     "now":"2026-02-03T12:00:00Z"}"#;
 
-fn script(instances: &str) -> Script {
-    Script::default()
-        .v2("services", SERVICES)
-        .v2("instances", instances)
-        .v2("overview", OVERVIEW)
+fn script(instances: &str) -> ResponseScript {
+    ResponseScript::default()
+        .with_v2_response("services", SERVICES)
+        .with_v2_response("instances", instances)
+        .with_v2_response("overview", OVERVIEW)
 }
 
 fn options(arguments: &[&str]) -> Options {
@@ -30,10 +30,10 @@ fn options(arguments: &[&str]) -> Options {
     clap::FromArgMatches::from_arg_matches(&command.get_matches_from(arguments)).unwrap()
 }
 
-async fn printed(script: Script, arguments: &[&str]) -> Result<String, Error> {
-    let (agent, _heads_rx) = scripted::agent(script).await;
+async fn printed(script: ResponseScript, arguments: &[&str]) -> Result<String, Error> {
+    let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
     let mut output = Output::buffer();
-    show(&agent, &options(arguments), &mut output).await?;
+    print_listing(&agent, &options(arguments), &mut output).await?;
     Ok(output.text())
 }
 
@@ -63,9 +63,9 @@ async fn removed_instances_are_shown_on_request() {
 #[tokio::test]
 async fn instances_are_listed_with_the_apis_filters() {
     let options = options(&["web", "--host", "a b", "--status", "alive"]);
-    let (agent, mut heads_rx) = scripted::agent(script(WEB)).await;
+    let (agent, mut heads_rx) = scripted::start_mock_agent(script(WEB)).await;
     let mut output = Output::buffer();
-    show(&agent, &options, &mut output).await.unwrap();
+    print_listing(&agent, &options, &mut output).await.unwrap();
     heads_rx.recv().await.expect("the overview");
     let head = heads_rx.recv().await.unwrap();
     let line = "GET /api/v2/instances?service=web&host=a%20b&status=Alive HTTP/1.1\r\n";
@@ -81,8 +81,8 @@ async fn instances_are_listed_with_the_apis_filters() {
 async fn services_that_are_down_are_listed_with_the_reason() {
     let failure = r#"{"failure":"exited with code 1: docker logs web"}"#;
     let services = SERVICES.replace(r#""alive":2,"#, "");
-    let script = script(WEB).v2("services", &services);
-    let script = script.v2("instances/web-02/b", failure);
+    let script = script(WEB).with_v2_response("services", &services);
+    let script = script.with_v2_response("instances/web-02/b", failure);
     let mut text = printed(script.clone(), &[]).await.unwrap();
     text += &printed(script, &["web"]).await.unwrap();
     expect![[r#"
@@ -102,7 +102,7 @@ async fn services_of_dead_hosts_are_listed_unlike_removed_ones() {
         {"name":"pay","condition":"down","instances":{"tombstone":3,"down":2},"dead_hosts":["a","b"]},
         {"name":"web","instances":{"alive":1,"tombstone":1,"down":1},"hosts":1,"dead_hosts":["a"]}]}"#;
     let down = WEB.replace(r#""Unhealthy""#, r#""Tombstone","down":true"#);
-    let script = script(&down).v2("services", services);
+    let script = script(&down).with_v2_response("services", services);
     let mut text = printed(script.clone(), &[]).await.unwrap();
     text += &printed(script, &["web"]).await.unwrap();
     expect![[r#"
@@ -125,10 +125,10 @@ async fn status_takes_each_shown_word_and_the_word_of_the_api() {
         ("Tombstone", 1, 1),
         ("removed", 1, 1),
     ] {
-        let (agent, _heads_rx) = scripted::agent(script(&both)).await;
+        let (agent, _heads_rx) = scripted::start_mock_agent(script(&both)).await;
         let mut terminal = Output::buffer();
         terminal.width = 200;
-        show(&agent, &options(&["--status", status]), &mut terminal)
+        print_listing(&agent, &options(&["--status", status]), &mut terminal)
             .await
             .unwrap();
         let text = terminal.text();
@@ -148,7 +148,7 @@ async fn project_has_its_services_and_a_stopped_one_with_callers() {
         {"name":"shop/db","project":"shop","condition":"down","instances":{"tombstone":1}},
         {"name":"shop/old","project":"shop","condition":"idle","instances":{"tombstone":1}},
         {"name":"shop/web","project":"shop","instances":{"alive":1},"hosts":1}]}"#;
-    let script = script(r#"{"instances":[]}"#).v2("services", services);
+    let script = script(r#"{"instances":[]}"#).with_v2_response("services", services);
     expect![[r#"
         SERVICE   ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS  MODE  REASON
         shop/db   0      0          0        0         1     0      -      -     down: it was stopped or removed, and still has callers
@@ -170,13 +170,16 @@ async fn copies_homes_and_modes_are_named_with_their_hosts() {
         {"name":"a/restored","project":"a","condition":"up","instances":{"alive":1,"tombstone":1,"down":1},
          "dead_hosts":["x"],"second_copies":["x"]},
         {"name":"b/web","project":"b","condition":"idle","instances":{"tombstone":1}}]}"#;
-    let none = script(r#"{"instances":[]}"#).v2("services", services);
+    let none = script(r#"{"instances":[]}"#).with_v2_response("services", services);
     let mut text = printed(none.clone(), &["a"]).await.unwrap();
     text += &printed(none, &["b"]).await.unwrap();
     let copy = r#"{"instances":[{"id":"c","name":"a/doubled","hostname":"y","status":"Alive","project":{"data":true}}]}"#;
-    text += &printed(script(copy).v2("services", services), &["a/doubled"])
-        .await
-        .unwrap();
+    text += &printed(
+        script(copy).with_v2_response("services", services),
+        &["a/doubled"],
+    )
+    .await
+    .unwrap();
     expect![[r#"
         SERVICE     ALIVE  UNHEALTHY  UNKNOWN  DRAINING  GONE  HOSTS  PORTS  MODE  REASON
         a/api       2      0          0        0         0     0      -      -     --http is missing on y
@@ -194,7 +197,11 @@ async fn json_of_a_stale_agent_is_marked() {
     let stale = r#"{"ready":false,"awaited":["changes from a member"]}"#;
     for arguments in [&["--json"][..], &["web", "--json"]] {
         for (overview, expected) in [(stale, Value::Bool(true)), (OVERVIEW, Value::Null)] {
-            let json = printed(script(WEB).v2("overview", overview), arguments).await;
+            let json = printed(
+                script(WEB).with_v2_response("overview", overview),
+                arguments,
+            )
+            .await;
             let document: Value = serde_json::from_str(&json.unwrap()).unwrap();
             assert_eq!(
                 (&document["stale"], &document["version"]),

@@ -3,18 +3,18 @@
 
 use std::collections::BTreeSet;
 
-use super::entries::Ports;
+use super::entries::PortsByName;
 
 // `packaging/postrm` finds the block by the prefixes of these lines.
-const BEGIN: &str = "# BEGIN services of sidecar, which rewrites all lines up to their END";
-const END: &str = "# END services of sidecar";
+const BEGIN_LINE: &str = "# BEGIN services of sidecar, which rewrites all lines up to their END";
+const END_LINE: &str = "# END services of sidecar";
 /// Prefix that identifies the first line of the block, in case later versions change the rest.
-const BEGIN_MARK: &[u8] = b"# BEGIN services of sidecar";
+const BEGIN_LINE_PREFIX: &[u8] = b"# BEGIN services of sidecar";
 
 /// Error for a block with missing or repeated markers.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is {what}; correct it by hand, because sidecar changes only its own lines")]
-pub(super) struct BadBlock {
+pub(super) struct MalformedBlock {
     line: usize,
     what: &'static str,
 }
@@ -28,18 +28,18 @@ pub(super) struct SurroundingContent<'a> {
 
 impl<'a> SurroundingContent<'a> {
     /// Splits a file around the block, which may not exist yet.
-    pub(super) fn split(file: &'a [u8]) -> Result<Self, BadBlock> {
-        let bad = |line, what| Err(BadBlock { line, what });
+    pub(super) fn split(file: &'a [u8]) -> Result<Self, MalformedBlock> {
+        let bad = |line, what| Err(MalformedBlock { line, what });
         // Number of the line with a BEGIN that has no END yet.
         let mut open = None;
         let (mut before, mut after, mut at) = (file, &file[..0], 0);
         for (number, line) in (1..).zip(file.split_inclusive(|byte| *byte == b'\n')) {
-            if line.starts_with(BEGIN_MARK) {
+            if line.starts_with(BEGIN_LINE_PREFIX) {
                 if before.len() < file.len() {
                     return bad(number, "a second BEGIN");
                 }
                 (before, open) = (&file[..at], Some(number));
-            } else if line.starts_with(END.as_bytes()) {
+            } else if line.starts_with(END_LINE.as_bytes()) {
                 if open.take().is_none() {
                     return bad(number, "an END without its BEGIN");
                 }
@@ -54,7 +54,7 @@ impl<'a> SurroundingContent<'a> {
     }
 
     /// Returns the port names that lines outside the block define for a protocol.
-    pub(super) fn names(&self, protocol: &str) -> BTreeSet<String> {
+    pub(super) fn defined_port_names(&self, protocol: &str) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
         for line in String::from_utf8_lossy(&self.with_block("")).lines() {
             let line = line.split('#').next().unwrap_or_default();
@@ -77,12 +77,12 @@ impl<'a> SurroundingContent<'a> {
 
 /// Formats the block. Each name has its own line, since some programs read only 127 characters of a
 /// line.
-pub(super) fn block(ports: &Ports) -> String {
+pub(super) fn format_block(ports: &PortsByName) -> String {
     let line = |((name, protocol), port): (&(String, &str), &u16)| {
         format!("{name:<23} {port}/{protocol}\n")
     };
     let lines: String = ports.iter().map(line).collect();
-    format!("{BEGIN}\n{lines}{END}\n")
+    format!("{BEGIN_LINE}\n{lines}{END_LINE}\n")
 }
 
 #[cfg(test)]
@@ -93,7 +93,7 @@ mod tests {
 
     const FILE: &str = "http\t80/tcp\twww  # WorldWideWeb\nntp 123/udp\n";
 
-    fn ports(names: &[(&str, u16)]) -> Ports {
+    fn ports(names: &[(&str, u16)]) -> PortsByName {
         let names = names.iter();
         names
             .map(|(name, port)| ((name.to_string(), "tcp"), *port))
@@ -102,22 +102,25 @@ mod tests {
 
     #[test]
     fn block_is_appended_and_then_replaced_in_place() {
-        let first = block(&ports(&[("awesome-svc", 10080)]));
+        let first = format_block(&ports(&[("awesome-svc", 10080)]));
         let written = SurroundingContent::split(FILE.as_bytes())
             .unwrap()
             .with_block(&first);
         let text = String::from_utf8(written).unwrap();
         assert_eq!(
             text,
-            format!("{FILE}{BEGIN}\nawesome-svc             10080/tcp\n{END}\n")
+            format!("{FILE}{BEGIN_LINE}\nawesome-svc             10080/tcp\n{END_LINE}\n")
         );
         let longer = format!("{text}added\t1/tcp");
         let others = SurroundingContent::split(longer.as_bytes()).unwrap();
-        let again = String::from_utf8(others.with_block(&block(&ports(&[])))).unwrap();
-        assert_eq!(again, format!("{FILE}{BEGIN}\n{END}\nadded\t1/tcp"));
+        let again = String::from_utf8(others.with_block(&format_block(&ports(&[])))).unwrap();
+        assert_eq!(
+            again,
+            format!("{FILE}{BEGIN_LINE}\n{END_LINE}\nadded\t1/tcp")
+        );
         let names = ["http", "www", "added"].map(str::to_owned);
-        assert_eq!(others.names("tcp"), names.into());
-        assert_eq!(others.names("udp"), ["ntp".to_owned()].into());
+        assert_eq!(others.defined_port_names("tcp"), names.into());
+        assert_eq!(others.defined_port_names("udp"), ["ntp".to_owned()].into());
     }
 
     #[test]
@@ -127,9 +130,9 @@ mod tests {
                 .unwrap_err()
                 .to_string()
         };
-        assert!(bad(&format!("a\n{BEGIN}\nb\n")).starts_with("line 2 is a BEGIN without"));
-        assert!(bad(&format!("{END}\n")).starts_with("line 1 is an END without"));
-        let twice = format!("{BEGIN}\n{END}\n");
+        assert!(bad(&format!("a\n{BEGIN_LINE}\nb\n")).starts_with("line 2 is a BEGIN without"));
+        assert!(bad(&format!("{END_LINE}\n")).starts_with("line 1 is an END without"));
+        let twice = format!("{BEGIN_LINE}\n{END_LINE}\n");
         assert!(bad(&format!("{twice}{twice}")).starts_with("line 3 is a second BEGIN"));
     }
 
@@ -142,13 +145,13 @@ mod tests {
         ) {
             let mut file = before.clone();
             file.push(b'\n');
-            let mut file = SurroundingContent::split(&file).unwrap().with_block(&block(&ports(&[("x", 1)])));
+            let mut file = SurroundingContent::split(&file).unwrap().with_block(&format_block(&ports(&[("x", 1)])));
             file.extend(&after);
-            let changed = SurroundingContent::split(&file).unwrap().with_block(&block(&ports(&[(&name, 2)])));
+            let changed = SurroundingContent::split(&file).unwrap().with_block(&format_block(&ports(&[(&name, 2)])));
             let others = SurroundingContent::split(&changed).unwrap();
             prop_assert_eq!(&others.before[..before.len()], &before);
             prop_assert_eq!(others.after, &after);
-            prop_assert_eq!(others.with_block(&block(&ports(&[(&name, 2)]))), changed.clone());
+            prop_assert_eq!(others.with_block(&format_block(&ports(&[(&name, 2)]))), changed.clone());
         }
     }
 }

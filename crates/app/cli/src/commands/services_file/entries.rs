@@ -7,12 +7,12 @@ use catalog::{Protocol, Timestamp};
 use dns::names::assign_labels;
 
 /// Ports by name and protocol (`tcp` or `udp`).
-pub(super) type Ports = BTreeMap<(String, &'static str), u16>;
+pub(super) type PortsByName = BTreeMap<(String, &'static str), u16>;
 
 /// The named ports to write, and a message for each omitted service that gives the reason.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Entries {
-    pub(super) ports: Ports,
+    pub(super) ports: PortsByName,
     pub(super) left_out: BTreeSet<String>,
 }
 
@@ -22,14 +22,19 @@ pub(super) struct Entries {
 /// If several services claim a port, the one that the agent routes gets it. If the port has no
 /// route, the oldest claim wins, ignoring claims that the agent has excluded in favour of another
 /// service.
-pub(super) fn entries(instances: &Instances, routes: &Routes) -> Entries {
+pub(super) fn build_entries(instances: &Instances, routes: &Routes) -> Entries {
     let mut entries = Entries::default();
-    add(&mut entries, Protocol::Tcp, instances, routes);
-    add(&mut entries, Protocol::Udp, instances, routes);
+    add_protocol_entries(&mut entries, Protocol::Tcp, instances, routes);
+    add_protocol_entries(&mut entries, Protocol::Udp, instances, routes);
     entries
 }
 
-fn add(entries: &mut Entries, protocol: Protocol, instances: &Instances, routing: &Routes) {
+fn add_protocol_entries(
+    entries: &mut Entries,
+    protocol: Protocol,
+    instances: &Instances,
+    routing: &Routes,
+) {
     let routes = match protocol {
         Protocol::Tcp => &routing.routes,
         Protocol::Udp => &routing.udp_routes,
@@ -122,7 +127,7 @@ mod tests {
             json!({ "service_port": 10080, "service": "web", "mode": "http", "endpoints": [] });
         let waiting = json!({ "service_port": 10432, "protocol": "tcp", "service": "waiting", "reason": "port-owned" });
         let instances = from_value(json!({ "instances": instances })).unwrap();
-        let named = entries(
+        let named = build_entries(
             &instances,
             &from_value(json!({ "routes": [route], "excluded": [waiting] })).unwrap(),
         );

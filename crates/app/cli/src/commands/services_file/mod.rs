@@ -21,9 +21,9 @@ use std::{
     time::Duration,
 };
 
-use block::{SurroundingContent, block};
+use block::{SurroundingContent, format_block};
 use clap::Args;
-use entries::{Entries, entries};
+use entries::{Entries, build_entries};
 use problem::{Error, Exit};
 use replace::{ReplaceOutcome, replace};
 use tokio::time::timeout;
@@ -31,14 +31,14 @@ use tokio::time::timeout;
 use super::until_interrupted;
 use crate::{
     api_client::{address::Connection, agent::AgentClient, events::Subscription},
-    terminal::output::{Notices, Output, print_message},
+    terminal::output::{Output, RecurringMessages, print_message},
 };
 
 /// Maximum size of the services file. A file that lists all registered ports is a quarter of this
 /// size.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Maximum number of attempts while other programs write to the file.
-const ATTEMPTS: usize = 5;
+const WRITE_ATTEMPTS_MAX: usize = 5;
 /// Minimum interval between requests to the agent. Changes within it are written together.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Maximum interval between checks of the file, since a system package may have replaced it.
@@ -66,19 +66,19 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let Some(path) = &options.file else {
         let entries = fetch_entries(&agent).await?;
         entries.left_out.iter().for_each(|why| print_message(why));
-        output.write(&block(&entries.ports))?;
+        output.write(&format_block(&entries.ports))?;
         return Ok(Exit::Ok);
     };
     let mut file = ServicesFile {
         path,
         in_place: options.in_place,
-        notices: Notices::default(),
+        notices: RecurringMessages::default(),
     };
     if !options.watch {
         file.update(&fetch_entries(&agent).await?)?;
         return Ok(Exit::Ok);
     }
-    until_interrupted(watch(&agent, &mut file)).await
+    until_interrupted(keep_file_updated(&agent, &mut file)).await
 }
 
 async fn fetch_entries(agent: &AgentClient) -> Result<Entries, Error> {
@@ -93,14 +93,17 @@ async fn fetch_entries(agent: &AgentClient) -> Result<Entries, Error> {
         )));
     }
     let instances = agent.instances().await?;
-    Ok(entries(&instances, &routes))
+    Ok(build_entries(&instances, &routes))
 }
 
 /// Keeps the file up to date until it cannot be written, or the agent permanently rejects the
 /// request.
-async fn watch(agent: &AgentClient, file: &mut ServicesFile<'_>) -> Result<Exit, Error> {
+async fn keep_file_updated(
+    agent: &AgentClient,
+    file: &mut ServicesFile<'_>,
+) -> Result<Exit, Error> {
     let mut changes = None;
-    let mut trouble = Notices::default();
+    let mut trouble = RecurringMessages::default();
     loop {
         match fetch_entries(agent).await {
             Ok(entries) => {
@@ -123,7 +126,7 @@ async fn watch(agent: &AgentClient, file: &mut ServicesFile<'_>) -> Result<Exit,
 async fn next_change(agent: &AgentClient, changes: &mut Option<Subscription>) {
     let Some(subscription) = changes else {
         // Changes before the subscription are unknown, so update now.
-        *changes = agent.changes(None).await.ok();
+        *changes = agent.subscribe_to_changes(None).await.ok();
         return;
     };
     while let Ok(events) = subscription.next().await {
@@ -138,20 +141,21 @@ async fn next_change(agent: &AgentClient, changes: &mut Option<Subscription>) {
 struct ServicesFile<'a> {
     path: &'a Path,
     in_place: bool,
-    notices: Notices,
+    notices: RecurringMessages,
 }
 
 impl ServicesFile<'_> {
     fn update(&mut self, entries: &Entries) -> Result<(), Error> {
         let path = self.path.display().to_string();
         let failed = |error: io::Error| Error::msg(format!("cannot write {path}: {error}"));
-        for _ in 0..ATTEMPTS {
-            let old = read(self.path).map_err(|error| Error::msg(format!("{path}: {error}")))?;
+        for _ in 0..WRITE_ATTEMPTS_MAX {
+            let old = read_or_create(self.path)
+                .map_err(|error| Error::msg(format!("{path}: {error}")))?;
             let others = SurroundingContent::split(&old)
                 .map_err(|bad| Error::msg(format!("{path}: {bad}")))?;
             let (mut ports, mut left_out) = (entries.ports.clone(), entries.left_out.clone());
             for protocol in ["tcp", "udp"] {
-                for name in others.names(protocol) {
+                for name in others.defined_port_names(protocol) {
                     if ports.remove(&(name.clone(), protocol)).is_some() {
                         left_out.insert(format!(
                             "{path} already has the name {name} outside the \
@@ -161,7 +165,7 @@ impl ServicesFile<'_> {
                 }
             }
             self.notices.set(left_out);
-            let new = others.with_block(&block(&ports));
+            let new = others.with_block(&format_block(&ports));
             if new == old {
                 return Ok(());
             }
@@ -178,7 +182,7 @@ impl ServicesFile<'_> {
 }
 
 /// Reads the file, and creates an empty one if it is missing.
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+fn read_or_create(path: &Path) -> io::Result<Vec<u8>> {
     if !path.try_exists()? {
         fs::write(path, "")?;
     }
@@ -196,7 +200,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api_client::scripted::{self, Script};
+    use crate::api_client::scripted::{self, ResponseScript};
 
     const OVERVIEW: &str = r#"{"hostname":"h","now":"","ready":false,"awaited":["join"]}"#;
     const ROUTES: &str = r#"{"routes":[
@@ -205,22 +209,22 @@ mod tests {
         {"id":"1","name":"web","hostname":"h","status":"Alive","ports":[{"type":"tcp","service_port":10080}]},
         {"id":"2","name":"ntp","hostname":"h","status":"Alive","ports":[{"type":"tcp","service_port":10123},{"type":"udp","service_port":10124}]}]}"#;
 
-    fn script(routes: &str) -> Script {
-        Script::default()
-            .v2("overview", OVERVIEW)
-            .v2("routes", routes)
-            .v2("instances", INSTANCES)
+    fn script(routes: &str) -> ResponseScript {
+        ResponseScript::default()
+            .with_v2_response("overview", OVERVIEW)
+            .with_v2_response("routes", routes)
+            .with_v2_response("instances", INSTANCES)
     }
 
     #[tokio::test]
     async fn names_are_printed_and_written_next_to_other_lines() {
-        let (agent, _heads_rx) = scripted::agent(script(ROUTES)).await;
+        let (agent, _heads_rx) = scripted::start_mock_agent(script(ROUTES)).await;
         let mut output = Output::buffer();
         let options = Options {
             file: None,
             watch: false,
             in_place: false,
-            connection: scripted::connection(&agent),
+            connection: scripted::connection_flags_for(&agent),
         };
         assert_eq!(run(&options, &mut output).await, Ok(Exit::Ok));
         let printed = output.text();
@@ -234,7 +238,7 @@ mod tests {
         let mut file = ServicesFile {
             path: &path,
             in_place: false,
-            notices: Notices::default(),
+            notices: RecurringMessages::default(),
         };
         file.update(&fetch_entries(&agent).await.unwrap()).unwrap();
         let written = fs::read_to_string(&path).unwrap();
@@ -249,14 +253,14 @@ mod tests {
 
     #[tokio::test]
     async fn unready_agent_leaves_the_file_unchanged() {
-        let (agent, _heads_rx) = scripted::agent(script(r#"{"routes":[]}"#)).await;
+        let (agent, _heads_rx) = scripted::start_mock_agent(script(r#"{"routes":[]}"#)).await;
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "ntp 123/tcp\n").unwrap();
         let options = Options {
             file: Some(file.path().into()),
             watch: false,
             in_place: false,
-            connection: scripted::connection(&agent),
+            connection: scripted::connection_flags_for(&agent),
         };
         let outcome = run(&options, &mut Output::buffer()).await;
         let failure = outcome.unwrap_err().to_string();

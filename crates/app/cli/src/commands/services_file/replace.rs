@@ -11,7 +11,7 @@ use std::{
     path::Path,
 };
 
-use sys::files::draft::{DEFAULT_MODE, Draft};
+use sys::files::draft::{DEFAULT_FILE_MODE, DraftFile};
 
 /// Outcome of a replacement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(super) fn replace(
     // Replace the target of a symbolic link, not the link.
     let path = fs::canonicalize(path)?;
     if !in_place {
-        match by_rename(&path, old, new) {
+        match replace_by_rename(&path, old, new) {
             Err(error) if cannot_be_renamed(&error) => {}
             done => return done,
         }
@@ -58,11 +58,11 @@ fn cannot_be_renamed(error: &io::Error) -> bool {
     )
 }
 
-fn by_rename(path: &Path, old: &[u8], new: &[u8]) -> io::Result<ReplaceOutcome> {
+fn replace_by_rename(path: &Path, old: &[u8], new: &[u8]) -> io::Result<ReplaceOutcome> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let fresh = path.with_file_name(format!(".{name}.sidecar-{}", std::process::id()));
     let before = fs::metadata(path)?;
-    let mut draft = Draft::create(fresh, DEFAULT_MODE)?;
+    let mut draft = DraftFile::create(fresh, DEFAULT_FILE_MODE)?;
     draft.set_permissions(before.permissions())?;
     draft.copy_owner(&before)?;
     draft.write(new)?;

@@ -15,7 +15,7 @@ use clap::Args;
 use problem::{Error, Exit, Problem};
 
 use self::report::{Report, StatusInputs};
-use super::{services::failed_checks, traffic::FailingTraffic};
+use super::{services::describe_failed_checks, traffic::FailingTraffic};
 use crate::{
     api_client::{address::Connection, agent::AgentClient, staleness},
     terminal::output::Output,
@@ -33,8 +33,8 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = AgentClient::from_connection(&options.connection)?;
-    let mut documents = Box::pin(read(&agent)).await?;
-    documents.checks = failed_checks(
+    let mut documents = Box::pin(fetch_inputs(&agent)).await?;
+    documents.checks = describe_failed_checks(
         &agent,
         &documents.overview,
         documents.services.iter(),
@@ -48,7 +48,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
             &documents.overview,
         ))?;
     } else {
-        let lines = screen::lines(&report, output);
+        let lines = screen::screen_lines(&report, output);
         output.lines(&lines)?;
     }
     Ok(Exit::Ok)
@@ -57,11 +57,11 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 /// Returns the warning with which `doctor` refers to `sidecar status`, if the cluster has problems
 /// beyond those of the agent's host.
 pub(super) async fn cluster_warning(agent: &AgentClient) -> Option<Problem> {
-    report::cluster_warning(&Box::pin(read(agent)).await.ok()?)
+    report::cluster_warning(&Box::pin(fetch_inputs(agent)).await.ok()?)
 }
 
 /// Fetches everything except the descriptions of failed health checks.
-async fn read(agent: &AgentClient) -> Result<StatusInputs, Error> {
+async fn fetch_inputs(agent: &AgentClient) -> Result<StatusInputs, Error> {
     // Fetch these first: they wait for unresponsive hosts, and the catalog may change meanwhile.
     let (local, cluster, failing) = tokio::join!(
         agent.probed_local_status(),
@@ -90,6 +90,6 @@ async fn read(agent: &AgentClient) -> Result<StatusInputs, Error> {
         hosts,
         checks: HashMap::new(),
         failing,
-        bound: net::api_beacon::published(),
+        bound: net::api_beacon::published_addresses(),
     })
 }

@@ -10,7 +10,7 @@ use api::schema::{
     ServiceSummary,
 };
 use discovery::SourceName;
-use keys::problems::{INVITE, INVITE_AND_JOIN};
+use keys::problems::{INVITE_COMMAND, JOIN_OR_CREATE_HINT};
 use net::bind_address::reachable_ip;
 use problem::{Code, Finding, Problem, Severity, shell_quote};
 use serde::Serialize;
@@ -19,7 +19,7 @@ use sys::text::pluralize;
 use crate::{
     api_client::address::AgentEndpoint,
     commands::{projects, services, traffic::FailingTraffic},
-    terminal::text::{abbreviated_list, age},
+    terminal::text::{abbreviated_list, format_age},
 };
 
 /// All API responses that `sidecar status` has fetched.
@@ -44,8 +44,8 @@ impl StatusInputs {
         self.cluster.replacing.contains(name)
     }
 
-    fn down(&self) -> Vec<String> {
-        let mut names = self.failing.down(&self.services);
+    fn down_services(&self) -> Vec<String> {
+        let mut names = self.failing.down_services(&self.services);
         names.retain(|name| {
             !self.is_being_replaced(name) || self.failing.describe_service(name).is_some()
         });
@@ -88,17 +88,17 @@ impl<'a> Report<'a> {
                 .filter(|service| service.condition() == wanted)
                 .count()
         };
-        let (mut problems, warnings): (Vec<_>, Vec<_>) = problems(documents)
+        let (mut problems, warnings): (Vec<_>, Vec<_>) = ordered_problems(documents)
             .into_iter()
             .partition(|entry| entry.problem.severity == Severity::Failed);
         // A Docker outage on any host causes other failures, such as services that are down.
         problems.sort_by_key(|entry| entry.problem.part != SourceName::Docker.component());
         problems.extend(warnings);
         let next_step = problems.first().map(next_step);
-        let problems: Vec<Problem> = problems.into_iter().map(with_hosts).collect();
+        let problems: Vec<Problem> = problems.into_iter().map(prefix_with_hosts).collect();
         let needs_hint = |name: &str| {
             let names_host = |problem: &Problem| {
-                problem.part == routes::MODE_COMPONENT && problem.subject == name
+                problem.part == routes::PROXY_MODE_PROBLEM_COMPONENT && problem.subject == name
             };
             documents.failing.has_calls(name) && !problems.iter().any(names_host)
         };
@@ -113,14 +113,14 @@ impl<'a> Report<'a> {
         {
             hints.push(
                 Problem::warning("keys", "this host has no key")
-                    .fix(INVITE_AND_JOIN)
-                    .run(INVITE),
+                    .fix(JOIN_OR_CREATE_HINT)
+                    .run(INVITE_COMMAND),
             );
         }
         hints.extend(
             documents
                 .failing
-                .gap()
+                .missing_stats_message()
                 .map(|gap| Problem::warning("traffic", gap)),
         );
         Self {
@@ -129,7 +129,7 @@ impl<'a> Report<'a> {
             page: web_ui_url(place, own.and_then(Host::ip), documents),
             up: count(Condition::Up),
             degraded: count(Condition::Degraded),
-            down: documents.down().len(),
+            down: documents.down_services().len(),
             projects: hosts_by_project(documents),
             problems: problems.into_iter().map(Finding::from).collect(),
             next_step,
@@ -148,7 +148,7 @@ pub(super) fn cluster_warning(documents: &StatusInputs) -> Option<Problem> {
     let count = host_state_problems(documents).len()
         + service_problems(documents).len()
         + member_problems(documents).count();
-    let what = match &documents.down()[..] {
+    let what = match &documents.down_services()[..] {
         [] if count == 0 => return None,
         [] => format!("the cluster has {}", pluralize(count, "problem")),
         [name] => format!("service {name} is down"),
@@ -171,7 +171,7 @@ fn next_step(ClusterProblem { hosts, problem }: &ClusterProblem) -> String {
     }
 }
 
-fn with_hosts(ClusterProblem { hosts, mut problem }: ClusterProblem) -> Problem {
+fn prefix_with_hosts(ClusterProblem { hosts, mut problem }: ClusterProblem) -> Problem {
     if !hosts.is_empty() {
         problem.what = format!("on {}: {}", abbreviated_list(&hosts), problem.what);
     }
@@ -231,7 +231,7 @@ fn hosts_by_project(documents: &StatusInputs) -> BTreeMap<&str, BTreeMap<&str, B
 
 /// Returns all problems, with likely causes before their effects: first those of this host, then
 /// those of other hosts, then those of services.
-fn problems(documents: &StatusInputs) -> Vec<ClusterProblem> {
+fn ordered_problems(documents: &StatusInputs) -> Vec<ClusterProblem> {
     let status = &documents.overview.status;
     let unready = (!status.ready).then(|| {
         Problem::failed("agent", "the agent is not ready")
@@ -316,7 +316,7 @@ fn host_state_problems(documents: &StatusInputs) -> Vec<Problem> {
             let heard = host
                 .last_heard
                 .as_ref()
-                .map(|time| age(time, &documents.overview.now));
+                .map(|time| format_age(time, &documents.overview.now));
             let dead = Problem::failed("hosts", format!("host {} is dead", host.name));
             problems.push(
                 dead.because(
@@ -355,12 +355,12 @@ fn service_problems(documents: &StatusInputs) -> Vec<Problem> {
             .run(format!("sidecar explain {}", shell_quote(name)))
     };
     let causes = |service: &ServiceSummary| {
-        services::causes(service, documents.checks.get(&service.name), failing)
+        services::format_causes(service, documents.checks.get(&service.name), failing)
     };
     let mut problems = Vec::new();
-    for name in documents.down() {
+    for name in documents.down_services() {
         let service = services.iter().find(|service| service.name == name);
-        let cause = service.map_or_else(|| Cause::UNLISTED.to_owned(), causes);
+        let cause = service.map_or_else(|| Cause::NO_INSTANCE_TEXT.to_owned(), causes);
         problems.push(about(
             &name,
             Problem::failed("services", format!("{name} is down")).because(cause),

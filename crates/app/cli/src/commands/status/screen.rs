@@ -7,16 +7,16 @@ use sys::text::pluralize;
 
 use super::report::Report;
 use crate::terminal::{
-    finding::sign,
+    finding::status_symbol,
     output::{Colour, Output},
-    text::{abbreviated_list, age, printable, printable_message},
-    wrap::{display_width, wrapped},
+    text::{abbreviated_list, format_age, printable, printable_message},
+    wrap::{display_width, wrap_to_width},
 };
 
 /// Rows available in a 24-row terminal, which also shows the typed command and the next prompt.
-const ROWS: usize = 22;
+const SCREEN_ROWS_MAX: usize = 22;
 /// Width assumed for a pipe, so that it gets the same selection of lines as an 80-column terminal.
-const COLUMNS: usize = 80;
+const PIPE_WIDTH_COLUMNS: usize = 80;
 /// Rows reserved for the projects, even if the problems could fill the screen.
 const PROJECT_ROWS_MIN: usize = 6;
 /// Maximum rows per problem, as the output of a health check may fill a screen.
@@ -24,12 +24,12 @@ const PROBLEM_ROWS_MAX: usize = 4;
 /// Width of the label column in the header rows.
 const LABEL_COLUMNS: usize = 8;
 
-pub(super) fn lines(report: &Report<'_>, output: &Output) -> Vec<String> {
+pub(super) fn screen_lines(report: &Report<'_>, output: &Output) -> Vec<String> {
     let width = match output.is_terminal() {
         true => output.width,
-        false => COLUMNS,
+        false => PIPE_WIDTH_COLUMNS,
     };
-    let mut lines = head(report, output);
+    let mut lines = header_lines(report, output);
     let problems = report
         .problems
         .iter()
@@ -39,21 +39,24 @@ pub(super) fn lines(report: &Report<'_>, output: &Output) -> Vec<String> {
         Some(step) => format!("→ {}", printable(step)),
         None => output.paint(Colour::Green, "no problems found"),
     };
-    let mut projects = projects(report);
+    let mut projects = project_lines(report);
     // Each of the two sections follows a blank row.
-    let mut room =
-        ROWS.saturating_sub(rows(&lines, width) + rows(std::slice::from_ref(&advice), width) + 2);
+    let mut room = SCREEN_ROWS_MAX.saturating_sub(
+        count_screen_rows(&lines, width)
+            + count_screen_rows(std::slice::from_ref(&advice), width)
+            + 2,
+    );
     let for_projects = room
-        .saturating_sub(rows(&problems, width))
+        .saturating_sub(count_screen_rows(&problems, width))
         .max(PROJECT_ROWS_MIN);
-    shorten(&mut projects, for_projects, width, |_| {
+    truncate_to_rows(&mut projects, for_projects, width, |_| {
         "… more: `sidecar services`".to_owned()
     });
-    room = room.saturating_sub(rows(&projects, width));
-    shorten(&mut problems, room, width, |more| {
+    room = room.saturating_sub(count_screen_rows(&projects, width));
+    truncate_to_rows(&mut problems, room, width, |more| {
         format!("… {more} more: `sidecar doctor`, `sidecar services`")
     });
-    room = room.saturating_sub(rows(&problems, width));
+    room = room.saturating_sub(count_screen_rows(&problems, width));
     problems.push(advice);
     for hint in &report.hints {
         let mut line = printable_message(&hint.what);
@@ -62,7 +65,8 @@ pub(super) fn lines(report: &Report<'_>, output: &Output) -> Vec<String> {
                 .iter()
                 .map(|fix| format!("; {}", printable_message(fix))),
         );
-        if let Some(left) = room.checked_sub(rows(std::slice::from_ref(&line), width)) {
+        if let Some(left) = room.checked_sub(count_screen_rows(std::slice::from_ref(&line), width))
+        {
             room = left;
             problems.push(line);
         }
@@ -74,13 +78,13 @@ pub(super) fn lines(report: &Report<'_>, output: &Output) -> Vec<String> {
     lines
 }
 
-fn head(report: &Report<'_>, output: &Output) -> Vec<String> {
+fn header_lines(report: &Report<'_>, output: &Output) -> Vec<String> {
     let overview = report.overview;
     let mut host = overview.hostname.clone();
     host.extend(report.address.map(|address| format!(" at {address}")));
     host.extend(overview.guest.as_ref().map(|_| " (a guest)"));
     let (version, plane) = (&overview.agent_version, &overview.proxy.plane);
-    let up = age(&overview.started, &overview.now);
+    let up = format_age(&overview.started, &overview.now);
     let hosts = overview.hosts;
     let mut cluster = format!(
         "{}: {} alive",
@@ -124,7 +128,7 @@ fn head(report: &Report<'_>, output: &Output) -> Vec<String> {
 }
 
 /// Returns one line for each group of a project's services that run on the same hosts.
-fn projects(report: &Report<'_>) -> Vec<String> {
+fn project_lines(report: &Report<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     for (project, services) in &report.projects {
         let mut by_hosts = BTreeMap::<_, Vec<String>>::new();
@@ -151,10 +155,10 @@ fn problem_line(problem: &Finding, output: &Output, width: usize) -> String {
     text.extend(problem.cause.iter().map(|cause| format!(": {cause}")));
     let mut line = format!(
         "{} {}",
-        sign(problem.state, output),
+        status_symbol(problem.state, output),
         printable_message(&text)
     );
-    while wrapped(&line, width).lines().count() > PROBLEM_ROWS_MAX
+    while wrap_to_width(&line, width).lines().count() > PROBLEM_ROWS_MAX
         && let Some((start, _)) = line.trim_end_matches(" …").rsplit_once(' ')
     {
         line = format!("{start} …");
@@ -163,9 +167,9 @@ fn problem_line(problem: &Finding, output: &Output, width: usize) -> String {
 }
 
 /// Number of rows that lines take. A terminal breaks a word that is wider than itself.
-fn rows(lines: &[String], width: usize) -> usize {
+fn count_screen_rows(lines: &[String], width: usize) -> usize {
     let of_line = |line: &String| {
-        let wrapped = wrapped(line, width);
+        let wrapped = wrap_to_width(line, width);
         wrapped
             .lines()
             .map(|row| display_width(row).div_ceil(width))
@@ -176,12 +180,17 @@ fn rows(lines: &[String], width: usize) -> usize {
 
 /// Truncates `lines` to `room` terminal rows. If lines are omitted, `rest` is called with their
 /// number and formats the final line.
-fn shorten(lines: &mut Vec<String>, room: usize, width: usize, rest: impl Fn(usize) -> String) {
-    if rows(lines, width) <= room {
+fn truncate_to_rows(
+    lines: &mut Vec<String>,
+    room: usize,
+    width: usize,
+    rest: impl Fn(usize) -> String,
+) {
+    if count_screen_rows(lines, width) <= room {
         return;
     }
     let kept = (1..lines.len())
-        .take_while(|count| rows(&lines[..*count], width) < room)
+        .take_while(|count| count_screen_rows(&lines[..*count], width) < room)
         .count();
     let more = lines.len() - kept;
     lines.truncate(kept);

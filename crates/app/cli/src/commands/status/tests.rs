@@ -2,10 +2,10 @@ use expect_test::expect;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::api_client::scripted::{self, Script};
+use crate::api_client::scripted::{self, ResponseScript};
 
 /// A cluster with this number of projects, whose host `db-01` is dead.
-fn script(projects: usize) -> Script {
+fn script(projects: usize) -> ResponseScript {
     let (mut services, mut instances) = (Vec::new(), Vec::new());
     for number in 0..projects {
         let project = format!("shop{number}");
@@ -43,19 +43,19 @@ fn script(projects: usize) -> Script {
     let traffic = r#"{"at":"2026-02-03T12:00:00Z","window_seconds":60,"refresh_ms":2000,"curve_step_seconds":20,"hosts":[],
         "services":[{"name":"shop0/api","total":5},{"name":"forgotten","failing":true,"down":true}]}"#;
     let failure = json!({"failure": format!("status 503\u{1b}: {}", "busy ".repeat(60))});
-    Script::default()
-        .v2("overview", overview)
-        .v2("hosts", hosts)
-        .v2("traffic", traffic)
-        .v2("local", "{}")
-        .v2("instances/web-02/a", &failure.to_string())
-        .v2("services", &json!({"services": services}).to_string())
-        .v2("instances", &json!({"instances": instances}).to_string())
+    ResponseScript::default()
+        .with_v2_response("overview", overview)
+        .with_v2_response("hosts", hosts)
+        .with_v2_response("traffic", traffic)
+        .with_v2_response("local", "{}")
+        .with_v2_response("instances/web-02/a", &failure.to_string())
+        .with_v2_response("services", &json!({"services": services}).to_string())
+        .with_v2_response("instances", &json!({"instances": instances}).to_string())
 }
 
-async fn printed(script: Script, json: bool) -> String {
-    let (agent, _heads_rx) = scripted::agent(script).await;
-    let connection = scripted::connection(&agent);
+async fn printed(script: ResponseScript, json: bool) -> String {
+    let (agent, _heads_rx) = scripted::start_mock_agent(script).await;
+    let connection = scripted::connection_flags_for(&agent);
     let mut output = Output::buffer();
     output.width = 80;
     let outcome = run(&Options { connection, json }, &mut output).await;
@@ -95,8 +95,14 @@ async fn causes_come_before_their_effects() {
 async fn problem_of_another_member_names_its_host() {
     let problem = Problem::warning("check", "api has crashed").because("exited with code 1");
     let problems = json!({"problems": [{"hosts": ["web-02"], "problem": problem}]});
-    let script = script(0).v2("hosts", r#"{"hosts":[]}"#).v2("traffic", "");
-    let text = printed(script.v2("problems", &problems.to_string()), false).await;
+    let script = script(0)
+        .with_v2_response("hosts", r#"{"hosts":[]}"#)
+        .with_v2_response("traffic", "");
+    let text = printed(
+        script.with_v2_response("problems", &problems.to_string()),
+        false,
+    )
+    .await;
     let expected =
         "! on web-02: api has crashed: exited with code 1\n→ `sidecar doctor` on web-02\n";
     assert!(text.contains(expected), "{text}");
@@ -106,7 +112,11 @@ async fn problem_of_another_member_names_its_host() {
 async fn docker_outage_comes_before_other_failures() {
     let problem = Problem::failed("docker", "Docker is unreachable");
     let problems = json!({"problems": [{"hosts": ["web-02"], "problem": problem}]});
-    let text = printed(script(1).v2("problems", &problems.to_string()), false).await;
+    let text = printed(
+        script(1).with_v2_response("problems", &problems.to_string()),
+        false,
+    )
+    .await;
     let first = text.lines().find(|line| line.starts_with('✗'));
     assert_eq!(first, Some("✗ on web-02: Docker is unreachable"), "{text}");
     assert!(text.contains("→ `sidecar doctor` on web-02"), "{text}");

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use compose::output::{self, BUILD, PULL, STAND_IN, StepLine, StepStatus};
+use compose::output::{self, BUILD_ACTION, PULL_ACTION, STAND_IN_NOUN, StepLine, StepStatus};
 
-use super::Outcome;
+use super::DeployOutcome;
 
 /// Maximum number of rows. The steps of further services are printed as in a pipe.
 const ROWS_MAX: usize = 2000;
@@ -43,25 +43,33 @@ impl ProgressBoard {
         self.rows.len() >= ROWS_MAX
     }
 
-    pub(super) fn set_wait(&mut self, host: &str, line: &str) {
+    pub(super) fn set_waiting_line(&mut self, host: &str, line: &str) {
         self.waits.retain(|(other, _)| other != host);
         self.waits.push((host.to_owned(), line.to_owned()));
     }
 
-    pub(super) fn add(&mut self, host: &str, step: &StepLine<'_>, now: Instant) {
+    pub(super) fn add_step(&mut self, host: &str, step: &StepLine<'_>, now: Instant) {
         self.waits.retain(|(other, _)| other != host);
         let action = step.text.split(':').next().unwrap_or_default();
-        let image_action = [BUILD, PULL].into_iter().find(|known| *known == action);
+        let image_action = [BUILD_ACTION, PULL_ACTION]
+            .into_iter()
+            .find(|known| *known == action);
         let subjects = match image_action {
             Some(_) => vec![step.subject.to_owned()],
-            None => step.services().map(subject_of_row).collect(),
+            None => step.services().map(row_label).collect(),
         };
         for subject in subjects {
-            self.row(host, subject, image_action).update(step, now);
+            self.find_or_add_row(host, subject, image_action)
+                .update(step, now);
         }
     }
 
-    fn row(&mut self, host: &str, subject: String, image_action: Option<&'static str>) -> &mut Row {
+    fn find_or_add_row(
+        &mut self,
+        host: &str,
+        subject: String,
+        image_action: Option<&'static str>,
+    ) -> &mut Row {
         let known = self.rows.iter().position(|row| {
             row.host == host && row.subject == subject && row.image_action == image_action
         });
@@ -102,7 +110,7 @@ impl ProgressBoard {
         lines
     }
 
-    pub(super) fn last_lines(&self, now: Instant, outcome: Outcome) -> Vec<(&str, String)> {
+    pub(super) fn final_lines(&self, now: Instant, outcome: DeployOutcome) -> Vec<(&str, String)> {
         self.rows
             .iter()
             .map(|row| (&*row.host, row.line(now, Some(outcome))))
@@ -112,9 +120,9 @@ impl ProgressBoard {
 
 /// Returns the label of a service's row. All stand-ins (containers that forward to services on
 /// other hosts) of one host share a single row.
-fn subject_of_row(service: &str) -> String {
+fn row_label(service: &str) -> String {
     match service.split_once(' ') {
-        Some((_, noun)) if noun.starts_with(STAND_IN) => format!("{STAND_IN}s"),
+        Some((_, noun)) if noun.starts_with(STAND_IN_NOUN) => format!("{STAND_IN_NOUN}s"),
         _ => service.to_owned(),
     }
 }
@@ -134,14 +142,14 @@ impl Row {
         }
     }
 
-    fn line(&self, now: Instant, outcome: Option<Outcome>) -> String {
+    fn line(&self, now: Instant, outcome: Option<DeployOutcome>) -> String {
         let (sign, text) = match (outcome, self.running_since, &self.failure) {
             (None, Some(_), _) => (StepStatus::Running, &*self.text),
             // Show "done" for a row with several steps. The text of its last step, such as stopping
             // the old container, would not summarise them.
-            (Some(Outcome::Success), _, _) if self.steps > 1 => (StepStatus::Done, "done"),
+            (Some(DeployOutcome::Success), _, _) if self.steps > 1 => (StepStatus::Done, "done"),
             (_, _, Some(failure)) => (StepStatus::Failed, &**failure),
-            (Some(Outcome::Failure), Some(_), None) => (StepStatus::Failed, &*self.text),
+            (Some(DeployOutcome::Failure), Some(_), None) => (StepStatus::Failed, &*self.text),
             _ => (StepStatus::Done, &*self.text),
         };
         let running = self

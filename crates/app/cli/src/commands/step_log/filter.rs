@@ -3,10 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use compose::output::{self, NO_REQUESTS, NOTE, StepLine, StepStatus, WARNING, WATCH_CALLS};
+use compose::output::{
+    self, NO_REQUESTS_REASON, NOTE_PREFIX, StepLine, StepStatus, WARNING_PREFIX, WATCH_CALLS_ACTION,
+};
 
 /// Maximum number of lines and services that are remembered. Later ones are printed as they come.
-const REMEMBERED_MAX: usize = 10_000;
+const REMEMBERED_ENTRIES_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct RepeatFilter {
@@ -29,30 +31,31 @@ enum TrafficWatch {
 
 impl RepeatFilter {
     /// Returns the line to show, if any.
-    pub(super) fn pass(&mut self, host: &str, line: &str) -> Option<String> {
-        if self.printed.len() + self.watches.len() >= REMEMBERED_MAX {
+    pub(super) fn filter_line(&mut self, host: &str, line: &str) -> Option<String> {
+        if self.printed.len() + self.watches.len() >= REMEMBERED_ENTRIES_MAX {
             return Some(line.to_owned());
         }
-        if line.starts_with(WARNING) || line.starts_with(NOTE) {
-            let host = line.starts_with(WARNING).then(|| host.to_owned());
+        if line.starts_with(WARNING_PREFIX) || line.starts_with(NOTE_PREFIX) {
+            let host = line.starts_with(WARNING_PREFIX).then(|| host.to_owned());
             return self
                 .printed
                 .insert((host, line.to_owned()))
                 .then(|| line.to_owned());
         }
-        let idle = StepLine::parse(line).and_then(|step| self.note_watch(host, &step));
+        let idle = StepLine::parse(line).and_then(|step| self.record_traffic_watch(host, &step));
         Some(idle.unwrap_or_else(|| line.to_owned()))
     }
 
     /// Records the result of a step that watched a new container's traffic. If the container saw no
-    /// requests, returns the step's line without the note saying so; `last_lines` reports that at
+    /// requests, returns the step's line without the note saying so; `final_notes` reports that at
     /// the end.
-    fn note_watch(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
+    fn record_traffic_watch(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
         let reason = step
             .text
-            .strip_prefix(WATCH_CALLS)?
+            .strip_prefix(WATCH_CALLS_ACTION)?
             .trim_start_matches(": ");
-        let is_idle = step.sign == StepStatus::Inconclusive && reason.starts_with(NO_REQUESTS);
+        let is_idle =
+            step.sign == StepStatus::Inconclusive && reason.starts_with(NO_REQUESTS_REASON);
         for service in step.services().filter(|_| step.sign != StepStatus::Running) {
             let idle = || TrafficWatch::Idle {
                 reason: reason.to_owned(),
@@ -67,13 +70,13 @@ impl RepeatFilter {
             output::format_step(
                 StepStatus::Done,
                 step.time,
-                &format!("{}: {WATCH_CALLS}", step.subject),
+                &format!("{}: {WATCH_CALLS_ACTION}", step.subject),
             )
         })
     }
 
     /// Returns the notes for the end of the deploy, each with its hosts.
-    pub(super) fn last_lines(&self) -> Vec<(String, String)> {
+    pub(super) fn final_notes(&self) -> Vec<(String, String)> {
         let mut by_reason = BTreeMap::<&str, (BTreeSet<&str>, Vec<&str>)>::new();
         for (service, watch) in &self.watches {
             if let TrafficWatch::Idle { reason, hosts } = watch {

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use compose::output::{StepLine, StepStatus, WARNING};
+use compose::output::{StepLine, StepStatus, WARNING_PREFIX};
 use sys::lock;
 
 use self::{board::ProgressBoard, filter::RepeatFilter};
@@ -29,15 +29,15 @@ use crate::terminal::{
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The open log. It is global and locked, because each host's lines arrive on a separate thread.
-static LOG: Mutex<Option<StepLog>> = Mutex::new(None);
+static OPEN_STEP_LOG: Mutex<Option<StepLog>> = Mutex::new(None);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum DeployOutcome {
     Success,
     Failure,
 }
 
-impl Outcome {
+impl DeployOutcome {
     pub(super) fn from_result<T, E>(result: &Result<T, E>) -> Self {
         if result.is_ok() {
             Self::Success
@@ -61,7 +61,7 @@ pub(super) struct LogGuard(());
 
 pub(super) fn open() -> LogGuard {
     let is_live = Output::stdout().can_redraw();
-    *lock(&LOG) = Some(StepLog {
+    *lock(&OPEN_STEP_LOG) = Some(StepLog {
         board: is_live.then(ProgressBoard::default),
         ..StepLog::default()
     });
@@ -77,35 +77,35 @@ pub(super) fn open() -> LogGuard {
 
 impl LogGuard {
     /// Prints the final state. Later lines are printed as they come.
-    pub(super) fn close(&self, outcome: Outcome) {
-        let mut log = lock(&LOG);
+    pub(super) fn close(&self, outcome: DeployOutcome) {
+        let mut log = lock(&OPEN_STEP_LOG);
         live::close();
         for (host, line) in log
             .take()
             .iter()
-            .flat_map(|log| log.last_lines(Instant::now(), outcome))
+            .flat_map(|log| log.final_lines(Instant::now(), outcome))
         {
-            write(&host, &line);
+            print_with_host(&host, &line);
         }
     }
 }
 
 impl Drop for LogGuard {
     fn drop(&mut self) {
-        self.close(Outcome::Failure);
+        self.close(DeployOutcome::Failure);
     }
 }
 
 /// Prints a line of a deploy, through the log if one is open. `host` is empty for a deploy on the
 /// local host.
 pub(super) fn print(host: &str, line: &str) {
-    let (mut log, line) = (lock(&LOG), printable_log(line));
+    let (mut log, line) = (lock(&OPEN_STEP_LOG), printable_log(line));
     let line = match &mut *log {
         Some(log) => log.process_line(host, &line, Instant::now()),
         None => Some(line),
     };
     if let Some(line) = line.filter(|line| !line.is_empty()) {
-        write(host, &line);
+        print_with_host(host, &line);
     }
 }
 
@@ -113,51 +113,51 @@ impl StepLog {
     /// Processes a line. Returns it if it should be printed permanently, not just shown on the
     /// board.
     fn process_line(&mut self, host: &str, line: &str, now: Instant) -> Option<String> {
-        let line = self.filter.pass(host, line)?;
+        let line = self.filter.filter_line(host, line)?;
         let Some(board) = self.board.as_mut().filter(|board| !board.is_full()) else {
             return Some(line);
         };
         match StepLine::parse(&line) {
             Some(step) => {
-                board.add(host, &step, now);
+                board.add_step(host, &step, now);
                 (step.sign == StepStatus::Inconclusive).then_some(line)
             }
             None if line.starts_with(StepStatus::Running.as_str()) => {
-                board.set_wait(host, &line);
+                board.set_waiting_line(host, &line);
                 None
             }
             None => Some(line),
         }
     }
 
-    fn last_lines(&self, now: Instant, outcome: Outcome) -> Vec<(String, String)> {
+    fn final_lines(&self, now: Instant, outcome: DeployOutcome) -> Vec<(String, String)> {
         let rows = self
             .board
             .iter()
-            .flat_map(|board| board.last_lines(now, outcome));
-        aligned(rows.collect())
+            .flat_map(|board| board.final_lines(now, outcome));
+        pad_host_names(rows.collect())
             .into_iter()
-            .chain(self.filter.last_lines())
+            .chain(self.filter.final_notes())
             .collect()
     }
 }
 
 /// Redraws the board. Returns whether the log is still open.
 fn redraw() -> bool {
-    let log = lock(&LOG);
+    let log = lock(&OPEN_STEP_LOG);
     let Some(board) = log.as_ref().and_then(|log| log.board.as_ref()) else {
         return false;
     };
     // Draw nothing before the first step, as `ssh` may be asking for a password.
     if !board.is_empty() {
         let output = Output::stdout();
-        let lines = aligned(board.lines(Instant::now(), live::lines_max()))
+        let lines = pad_host_names(board.lines(Instant::now(), live::lines_max()))
             .into_iter()
             .map(|(host, line)| {
                 let room = output
                     .width
-                    .saturating_sub(display_width(&prefix(&host)) + 1);
-                prefix(&host) + &painted(&shortened(&line, room), &output)
+                    .saturating_sub(display_width(&host_prefix(&host)) + 1);
+                host_prefix(&host) + &colour_status_sign(&truncate_to_width(&line, room), &output)
             });
         live::draw(&Vec::from_iter(lines));
     }
@@ -165,7 +165,7 @@ fn redraw() -> bool {
 }
 
 /// Pads the hosts to one width.
-fn aligned(lines: Vec<(&str, String)>) -> Vec<(String, String)> {
+fn pad_host_names(lines: Vec<(&str, String)>) -> Vec<(String, String)> {
     let width = lines
         .iter()
         .map(|(host, _)| host.chars().count())
@@ -177,7 +177,7 @@ fn aligned(lines: Vec<(&str, String)>) -> Vec<(String, String)> {
         .collect()
 }
 
-fn shortened(line: &str, width: usize) -> String {
+fn truncate_to_width(line: &str, width: usize) -> String {
     let mut short = String::from_iter(line.replace('\t', " ").chars().take(width));
     while display_width(&short) > width {
         short.pop();
@@ -185,7 +185,7 @@ fn shortened(line: &str, width: usize) -> String {
     short
 }
 
-fn prefix(host: &str) -> String {
+fn host_prefix(host: &str) -> String {
     if host.is_empty() {
         String::new()
     } else {
@@ -193,12 +193,12 @@ fn prefix(host: &str) -> String {
     }
 }
 
-fn painted(line: &str, output: &Output) -> String {
+fn colour_status_sign(line: &str, output: &Output) -> String {
     let colours = [
         (StepStatus::Done.as_str(), Colour::Green),
         (StepStatus::Failed.as_str(), Colour::Red),
         (StepStatus::Inconclusive.as_str(), Colour::Yellow),
-        (WARNING, Colour::Yellow),
+        (WARNING_PREFIX, Colour::Yellow),
     ];
     let painted = colours
         .into_iter()
@@ -206,7 +206,7 @@ fn painted(line: &str, output: &Output) -> String {
     painted.unwrap_or_else(|| line.to_owned())
 }
 
-fn write(host: &str, line: &str) {
+fn print_with_host(host: &str, line: &str) {
     let mut output = Output::stdout();
-    let _ = output.lines([&(prefix(host) + &painted(line, &output))]);
+    let _ = output.lines([&(host_prefix(host) + &colour_status_sign(line, &output))]);
 }

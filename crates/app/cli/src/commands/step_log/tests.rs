@@ -31,7 +31,7 @@ fn text<H: AsRef<str>>(lines: impl IntoIterator<Item = (H, String)>) -> String {
     String::from_iter(
         lines
             .into_iter()
-            .map(|(host, line)| prefix(host.as_ref()) + &line + "\n"),
+            .map(|(host, line)| host_prefix(host.as_ref()) + &line + "\n"),
     )
 }
 
@@ -67,7 +67,7 @@ fn pipe_gets_each_step_and_each_fact_once() {
         one  …   1.0 s  db: wait until healthy: it is paused
         one  · api: no requests seen
     "#]]
-    .assert_eq(&(printed + &text(log.last_lines(now, Outcome::Failure))));
+    .assert_eq(&(printed + &text(log.final_lines(now, DeployOutcome::Failure))));
 }
 
 #[test]
@@ -78,8 +78,8 @@ fn terminal_gets_one_line_per_service_and_host() {
     let screens = [
         printed,
         text(log.board.as_ref().unwrap().lines(later, 23)),
-        text(log.last_lines(later, Outcome::Failure)),
-        text(log.last_lines(later, Outcome::Success)),
+        text(log.final_lines(later, DeployOutcome::Failure)),
+        text(log.final_lines(later, DeployOutcome::Success)),
     ];
     expect![[r#"
         one  · db stops before its new container starts, because it is stateful
@@ -136,5 +136,5 @@ fn low_terminal_keeps_what_is_running() {
 
 #[test]
 fn shortened_line_fits_with_wide_characters() {
-    assert_eq!(shortened("a\t世界", 5), "a 世");
+    assert_eq!(truncate_to_width("a\t世界", 5), "a 世");
 }

@@ -18,13 +18,13 @@ pub(crate) enum StatsKind {
 
 /// Returns the "no calls" message, qualified by the hosts and the time span that the summary
 /// covers.
-pub(crate) fn no_calls(summary: &TrafficSummary) -> String {
+pub(crate) fn no_calls_message(summary: &TrafficSummary) -> String {
     let hosts = summary.hosts.iter();
-    let known = Vec::from_iter(hosts.filter(|host| is_complete(host)));
+    let known = Vec::from_iter(hosts.filter(|host| has_complete_stats(host)));
     let Some(shortest) = known.iter().map(|host| host.seconds).reduce(f64::min) else {
         return "calls are unknown on all hosts".to_owned();
     };
-    let time = seconds(shortest.min(summary.window_seconds as f64));
+    let time = format_seconds(shortest.min(summary.window_seconds as f64));
     let all = summary.hosts.len();
     match all - known.len() {
         0 => format!("no calls at service ports in the last {time}"),
@@ -35,19 +35,19 @@ pub(crate) fn no_calls(summary: &TrafficSummary) -> String {
 }
 
 /// Names the hosts whose statistics are missing or incomplete, the largest gaps first.
-pub(crate) fn gaps(summary: &TrafficSummary, figures: StatsKind) -> Vec<String> {
+pub(crate) fn coverage_gap_notes(summary: &TrafficSummary, figures: StatsKind) -> Vec<String> {
     let hosts = &summary.hosts;
-    let mut lines = grouped(hosts, |host| {
+    let mut lines = group_hosts_by_note(hosts, |host| {
         Some(format!("no figures: {}", host.missing.as_ref()?))
     });
-    lines.extend(grouped(hosts, |host| {
+    lines.extend(group_hosts_by_note(hosts, |host| {
         Some(format!(
             "figures are incomplete: {}",
             host.trouble.as_ref()?
         ))
     }));
     lines.extend(partial_window_note(summary));
-    lines.extend(grouped(hosts, |host| match figures {
+    lines.extend(group_hosts_by_note(hosts, |host| match figures {
         StatsKind::Latency if host.lacks_latency => Some("latency is unknown".to_owned()),
         StatsKind::Callers if host.lacks_callers => Some("callers are unknown".to_owned()),
         _ => None,
@@ -56,12 +56,15 @@ pub(crate) fn gaps(summary: &TrafficSummary, figures: StatsKind) -> Vec<String> 
 }
 
 /// Whether the host has responded with the statistics of all its data planes.
-pub(crate) fn is_complete(host: &TrafficHost) -> bool {
+pub(crate) fn has_complete_stats(host: &TrafficHost) -> bool {
     host.missing.is_none() && host.trouble.is_none()
 }
 
 /// Returns one line for all hosts with the same note.
-fn grouped(hosts: &[TrafficHost], note: impl Fn(&TrafficHost) -> Option<String>) -> Vec<String> {
+fn group_hosts_by_note(
+    hosts: &[TrafficHost],
+    note: impl Fn(&TrafficHost) -> Option<String>,
+) -> Vec<String> {
     let mut names_by_note = BTreeMap::<_, Vec<_>>::new();
     for host in hosts {
         if let Some(note) = note(host) {
@@ -84,13 +87,13 @@ fn partial_window_note(summary: &TrafficSummary) -> Option<String> {
     hosts.retain(|host| host.missing.is_none() && host.seconds < enough);
     hosts.sort_by(|left, right| left.seconds.total_cmp(&right.seconds));
     let hosts = hosts.iter();
-    let names = hosts.map(|host| format!("{} ({})", host.name, seconds(host.seconds)));
+    let names = hosts.map(|host| format!("{} ({})", host.name, format_seconds(host.seconds)));
     let names = Vec::from_iter(names);
     let note = "calls from before the start of the agent are unknown";
     (!names.is_empty()).then(|| format!("{}: {note}", abbreviated_list(&names)))
 }
 
-fn seconds(seconds: f64) -> String {
+fn format_seconds(seconds: f64) -> String {
     format_duration(Duration::try_from_secs_f64(seconds).unwrap_or_default())
 }
 
@@ -121,7 +124,7 @@ mod tests {
             no calls at service ports in the last 2 s
             calls are unknown on 1 of 2 hosts; the others had none in the last 60 min
             calls are unknown on all hosts"#]]
-        .assert_eq(&hosts.map(|hosts| no_calls(&hour(hosts))).join("\n"));
+        .assert_eq(&hosts.map(|hosts| no_calls_message(&hour(hosts))).join("\n"));
     }
 
     #[test]
@@ -129,6 +132,6 @@ mod tests {
         let hosts =
             r#"{"name":"a","seconds":2400},{"name":"b","seconds":2},{"name":"c","seconds":3450}"#;
         let note = "b (2 s), a (40 min): calls from before the start of the agent are unknown";
-        assert_eq!(gaps(&hour(hosts), StatsKind::Callers), [note]);
+        assert_eq!(coverage_gap_notes(&hour(hosts), StatsKind::Callers), [note]);
     }
 }

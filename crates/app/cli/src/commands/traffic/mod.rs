@@ -8,7 +8,7 @@ use api::schema::{ServiceSummary, ServiceTraffic, TrafficSummary};
 use problem::{Error, Exit};
 use tokio::time::timeout;
 
-use self::coverage::is_complete;
+use self::coverage::has_complete_stats;
 use crate::{
     api_client::agent::AgentClient,
     terminal::{
@@ -22,10 +22,10 @@ use crate::{
 /// lists of hosts and services quickly.
 const QUICK_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The traffic window within which failing calls count as a current problem.
-pub(super) const RECENT_WINDOW: &str = "1m";
+pub(super) const RECENT_TRAFFIC_WINDOW: &str = "1m";
 /// A shorter traffic window, which reveals an outage before the failures reach 5 % of the last
 /// minute's calls. That can take long, because blocked clients make few calls.
-const LATEST_WINDOW: &str = "10s";
+const SHORT_TRAFFIC_WINDOW: &str = "10s";
 
 /// The traffic of the last minute, from which commands report the failing calls.
 #[derive(Debug, Default)]
@@ -38,10 +38,15 @@ pub(super) struct FailingTraffic {
 impl FailingTraffic {
     /// Fetches the traffic with a short timeout.
     pub(super) async fn fetch_quickly(agent: &AgentClient) -> Self {
-        match timeout(QUICK_FETCH_TIMEOUT, agent.traffic(RECENT_WINDOW, None)).await {
+        match timeout(
+            QUICK_FETCH_TIMEOUT,
+            agent.traffic(RECENT_TRAFFIC_WINDOW, None),
+        )
+        .await
+        {
             Ok(answer) => Self::from_response(answer),
             Err(_) => {
-                Self::unknown("not all hosts have answered in time; `sidecar top` waits longer")
+                Self::unavailable("not all hosts have answered in time; `sidecar top` waits longer")
             }
         }
     }
@@ -50,16 +55,17 @@ impl FailingTraffic {
     /// that an unresponsive host does not hide failures.
     pub(super) async fn fetch_fully(agent: &AgentClient) -> Self {
         let (minute, latest) = tokio::join!(
-            agent.traffic(RECENT_WINDOW, None),
-            agent.traffic(LATEST_WINDOW, None)
+            agent.traffic(RECENT_TRAFFIC_WINDOW, None),
+            agent.traffic(SHORT_TRAFFIC_WINDOW, None)
         );
         let mut failing = Self::from_response(minute);
-        failing.add_latest(latest.map(|summary| summary.services).unwrap_or_default());
+        failing
+            .add_short_window_failures(latest.map(|summary| summary.services).unwrap_or_default());
         failing
     }
 
     /// Adds the services whose calls have only begun to fail, or whose few calls fail repeatedly.
-    fn add_latest(&mut self, latest: Vec<ServiceTraffic>) {
+    fn add_short_window_failures(&mut self, latest: Vec<ServiceTraffic>) {
         for figures in latest.into_iter().filter(|figures| figures.errors > 0) {
             let mut services = self.services.iter_mut();
             if let Some(minute) =
@@ -79,11 +85,11 @@ impl FailingTraffic {
             Ok(summary) => Self::from_summary(summary),
             // The agent is an older one, which does not count calls.
             Err(failure) if failure.exit == Exit::No => Self::default(),
-            Err(failure) => Self::unknown(&failure.to_string()),
+            Err(failure) => Self::unavailable(&failure.to_string()),
         }
     }
 
-    fn unknown(reason: &str) -> Self {
+    fn unavailable(reason: &str) -> Self {
         Self {
             services: Vec::new(),
             gap: Some(format!("traffic figures are missing: {reason}")),
@@ -91,7 +97,10 @@ impl FailingTraffic {
     }
 
     fn from_summary(summary: TrafficSummary) -> Self {
-        let hosts = summary.hosts.into_iter().filter(|host| !is_complete(host));
+        let hosts = summary
+            .hosts
+            .into_iter()
+            .filter(|host| !has_complete_stats(host));
         let hosts = abbreviated_list(&Vec::from_iter(hosts.map(|host| host.name)));
         let gap = format!("traffic figures of {hosts} are missing; `sidecar top` says why");
         Self {
@@ -108,11 +117,11 @@ impl FailingTraffic {
     }
 
     /// Returns the message about missing traffic statistics, if there is one.
-    pub(super) fn gap(&self) -> Option<&str> {
+    pub(super) fn missing_stats_message(&self) -> Option<&str> {
         self.gap.as_deref()
     }
 
-    fn failing(&self) -> impl Iterator<Item = &ServiceTraffic> {
+    fn failing_services(&self) -> impl Iterator<Item = &ServiceTraffic> {
         self.services.iter().filter(|service| service.failing)
     }
 
@@ -122,28 +131,30 @@ impl FailingTraffic {
     }
 
     /// Names the services that are down, by their instances or by their calls; see [`down`].
-    pub(super) fn down(&self, services: &[ServiceSummary]) -> Vec<String> {
-        down(services, &self.services)
+    pub(super) fn down_services(&self, services: &[ServiceSummary]) -> Vec<String> {
+        down_service_names(services, &self.services)
     }
 
     /// Describes the calls of a service, if they fail.
     pub(super) fn describe_service(&self, name: &str) -> Option<String> {
-        let service = self.failing().find(|service| service.name == name);
-        service.map(failed_calls)
+        let service = self.failing_services().find(|service| service.name == name);
+        service.map(describe_failed_calls)
     }
 
     /// Describes the calls of an instance, if they fail.
     pub(super) fn describe_instance(&self, host: &str, id: &str) -> Option<String> {
-        let mut instances = self.failing().flat_map(|service| &service.instances);
+        let mut instances = self
+            .failing_services()
+            .flat_map(|service| &service.instances);
         let instance = instances.find(|instance| instance.host == host && instance.id == id)?;
-        let share = percent(instance.error_share);
+        let share = format_percent(instance.error_share);
         instance.failing.then(|| format!("{share} of calls fail"))
     }
 
     /// Names the services whose calls fail at a host.
     pub(super) fn describe_host(&self, host: &str) -> Option<String> {
         let mut names = Vec::new();
-        for service in self.failing() {
+        for service in self.failing_services() {
             let mut instances = service.instances.iter();
             if instances.any(|instance| instance.failing && instance.host == host) {
                 names.push(service.name.clone());
@@ -154,7 +165,10 @@ impl FailingTraffic {
 }
 
 /// Names the services that the agent reports as down, by their instances or by their calls.
-pub(super) fn down(services: &[ServiceSummary], calls: &[ServiceTraffic]) -> Vec<String> {
+pub(super) fn down_service_names(
+    services: &[ServiceSummary],
+    calls: &[ServiceTraffic],
+) -> Vec<String> {
     let listed = services.iter().filter(|service| service.is_down());
     let called = calls.iter().filter(|figures| figures.down);
     let names = listed.map(|service| &service.name);
@@ -164,8 +178,8 @@ pub(super) fn down(services: &[ServiceSummary], calls: &[ServiceTraffic]) -> Vec
 
 /// Describes the failing calls of a service. If only some of its instances fail, also names their
 /// hosts.
-pub(super) fn failed_calls(service: &ServiceTraffic) -> String {
-    let mut text = format!("{} of calls fail", percent(service.error_share));
+pub(super) fn describe_failed_calls(service: &ServiceTraffic) -> String {
+    let mut text = format!("{} of calls fail", format_percent(service.error_share));
     let mut hosts = Vec::new();
     for instance in service.instances.iter().filter(|instance| instance.failing) {
         if !hosts.contains(&instance.host) {
@@ -179,7 +193,7 @@ pub(super) fn failed_calls(service: &ServiceTraffic) -> String {
 }
 
 /// Formats a ratio as a percentage; `None` gives an empty string.
-pub(super) fn percent(share: Option<f64>) -> String {
+pub(super) fn format_percent(share: Option<f64>) -> String {
     share.map_or_else(String::new, |share| {
         format!("{} %", format_number(share * 100.0))
     })
@@ -203,7 +217,7 @@ mod tests {
                 services: figures(errors, 0.001),
                 gap: None,
             };
-            failing.add_latest(figures(1, latest_share));
+            failing.add_short_window_failures(figures(1, latest_share));
             assert_eq!(failing.describe_service("").is_some(), fails);
         }
     }
@@ -217,7 +231,7 @@ mod tests {
         let services = r#"[{"name":"old","instances":{"tombstone":1}},{"name":"web","instances":{"alive":1}}]"#;
         let services: Vec<ServiceSummary> = serde_json::from_str(services).unwrap();
         let failing = FailingTraffic::from_summary(serde_json::from_str(summary).unwrap());
-        assert_eq!(failing.down(&services), ["forgotten", "old"]);
+        assert_eq!(failing.down_services(&services), ["forgotten", "old"]);
         assert_eq!(failing.describe_service("calm"), None);
         assert_eq!(
             failing.describe_service("web").unwrap(),

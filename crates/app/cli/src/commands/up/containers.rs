@@ -23,7 +23,7 @@ use problem::{Error, Exit, Problem};
 use super::{options::Target, report};
 use crate::terminal::{Output, text::printable_log};
 
-const INCOMPLETE: &str = "some hosts failed, so the output may be incomplete";
+const INCOMPLETE_OUTPUT_MESSAGE: &str = "some hosts failed, so the output may be incomplete";
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -87,7 +87,7 @@ pub struct ExecOptions {
 
 /// Connects to the hosts and validates the service names. Also returns the error to exit with if a
 /// host is missing.
-fn open(
+fn connect_to_hosts(
     checkout: &Checkout,
     target: &Target,
     services: &[String],
@@ -96,9 +96,9 @@ fn open(
     hosts
         .problems
         .extend(name::conflict_with_shell(checkout).map(Problem::into_warning));
-    let completeness = hosts.report_problems(INCOMPLETE);
-    let mut known = report::services(&hosts.facts, &checkout.references.name);
-    known.extend(checkout.settings.placed());
+    let completeness = hosts.report_problems(INCOMPLETE_OUTPUT_MESSAGE);
+    let mut known = report::services_with_containers(&hosts.facts, &checkout.references.name);
+    known.extend(checkout.settings.placed_services());
     if let Some(name) = services.iter().find(|name| !known.contains(name.as_str())) {
         return Err(Error::usage(unknown_name_message(
             "service",
@@ -110,9 +110,9 @@ fn open(
 }
 
 pub(in crate::commands) fn ps(options: &PsOptions, output: &mut Output) -> Result<Exit, Error> {
-    let checkout = options.target.checkout()?;
-    let (hosts, completeness) = open(&checkout, &options.target, &options.services)?;
-    output.table(&report::containers(
+    let checkout = options.target.load_checkout()?;
+    let (hosts, completeness) = connect_to_hosts(&checkout, &options.target, &options.services)?;
+    output.table(&report::placement_table(
         &hosts.facts,
         &checkout.references.name,
         &options.services,
@@ -122,8 +122,8 @@ pub(in crate::commands) fn ps(options: &PsOptions, output: &mut Output) -> Resul
 
 pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Error> {
     let PsOptions { services, target } = &options.selection;
-    let checkout = target.checkout()?;
-    let (mut hosts, completeness) = open(&checkout, target, services)?;
+    let checkout = target.load_checkout()?;
+    let (mut hosts, completeness) = connect_to_hosts(&checkout, target, services)?;
     let selection = LogSelection {
         services: services.clone(),
         tail: options.tail.clone(),
@@ -138,7 +138,7 @@ pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Error> {
     read(&mut hosts, &checkout.references.name, &selection);
     hosts.close();
     hosts
-        .report_problems(INCOMPLETE)
+        .report_problems(INCOMPLETE_OUTPUT_MESSAGE)
         .and(completeness)
         .map(|()| Exit::Ok)
 }
@@ -154,14 +154,14 @@ fn print_log(host: &str, line: &str) {
 /// Runs a command in a container, passing on its input, output and exit code. This process replaces
 /// itself with `ssh`, unless it has to filter a login banner out of the output.
 pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
-    let checkout = options.target.checkout()?;
+    let checkout = options.target.load_checkout()?;
     let (service, command) = options.args.split_at(1);
     let only = options
         .host
         .as_deref()
         .map(|word| hosts::find_destination(&checkout, word))
         .transpose()?;
-    let (mut hosts, completeness) = open(&checkout, &options.target, service)?;
+    let (mut hosts, completeness) = connect_to_hosts(&checkout, &options.target, service)?;
     hosts.close();
     // By default, skip a stateful container that is not on its home (the host that holds the
     // current data). A host that has come back may run an outdated copy, whatever the local
@@ -219,7 +219,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     if let Some(outdated) = outdated.filter(|_| drops_banner) {
         report::print_problems(&[outdated.into_warning()]);
     }
-    let mut ssh = ssh::command(
+    let mut ssh = ssh::session_command(
         &host.destination,
         &[if has_terminal { "-t" } else { "-T" }],
         &opening,

@@ -8,7 +8,7 @@ use multi_host::{
     plan::Host,
     run::{
         down,
-        hosts::{self, NOTHING_CHANGED},
+        hosts::{self, NOTHING_CHANGED_MESSAGE},
     },
 };
 use problem::{Error, Exit};
@@ -37,7 +37,7 @@ pub struct Options {
 }
 
 pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    let checkout = options.target.checkout()?;
+    let checkout = options.target.load_checkout()?;
     let project = &checkout.references.name;
     let opening = SessionOptions {
         writes_files: true,
@@ -56,7 +56,7 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
         output.lines(["Nothing was changed."])?;
         return Ok(Exit::Ok);
     }
-    let volumes = confirm_volumes(&hosts.facts, project, options, output)?;
+    let volumes = confirm_volume_deletion(&hosts.facts, project, options, output)?;
     down::run(&mut hosts, &steps)?;
     let count = pluralize(hosts.facts.len(), "host");
     let summary = if steps.iter().all(|step| step.actions.is_empty()) {
@@ -69,12 +69,12 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
     } else {
         format!("Removed {project} from {count}. Its data is kept.")
     };
-    output.lines([&report::with_skipped(summary, &options.target.skip)])?;
+    output.lines([&report::with_skipped_hosts(summary, &options.target.skip)])?;
     Ok(Exit::Ok)
 }
 
 /// Lists the volumes to delete, and fails unless the user agrees. Returns their number.
-fn confirm_volumes(
+fn confirm_volume_deletion(
     hosts: &[Host],
     project: &str,
     options: &Options,
@@ -103,7 +103,7 @@ fn confirm_volumes(
     }
     if !io::stdin().is_terminal() {
         return Err(Error::msg(format!(
-            "{NOTHING_CHANGED}; to delete these volumes without a terminal, add --yes"
+            "{NOTHING_CHANGED_MESSAGE}; to delete these volumes without a terminal, add --yes"
         )));
     }
     Output::stderr().write(&format!(
@@ -114,6 +114,6 @@ fn confirm_volumes(
     io::stdin().read_line(&mut answer)?;
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(count),
-        _ => Err(Error::msg(NOTHING_CHANGED)),
+        _ => Err(Error::msg(NOTHING_CHANGED_MESSAGE)),
     }
 }

@@ -16,20 +16,20 @@ use multi_host::run::{hosts, up, verify};
 use problem::{Error, Exit};
 
 pub(super) use self::options::Options;
-use super::step_log::{self, Outcome};
+use super::step_log::{self, DeployOutcome};
 use crate::terminal::Output;
 
 pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     let began = Instant::now();
-    if let Some(template) = args.target.template() {
+    if let Some(template) = args.target.sidecar_yaml_template() {
         output.write(&template)?;
         return Err(Error::msg(
             "there is no sidecar.yaml; save the lines above as sidecar.yaml, and fill in your \
              hosts",
         ));
     }
-    let checkout = args.target.checkout()?;
-    let (project, options) = (&checkout.references.name, &args.for_checkout(&checkout));
+    let checkout = args.target.load_checkout()?;
+    let (project, options) = (&checkout.references.name, &args.to_up_options(&checkout));
     let opening = multi_host::messages::SessionOptions {
         writes_files: true,
         needs_root: options.deploy.move_data,
@@ -40,8 +40,8 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     let mut hosts = args.target.connect(&checkout, &opening, step_log::print)?;
     let mut schedule = up::prepare(&mut hosts, &checkout, options)?;
     if options.deploy.dry_run {
-        log.close(Outcome::Success);
-        output.table(&report::plan(
+        log.close(DeployOutcome::Success);
+        output.table(&report::dry_run_table(
             &hosts.facts,
             &schedule,
             !options.deploy.no_build,
@@ -52,31 +52,31 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
 
     up::join(&mut hosts, &mut schedule, project, options)?;
     let interruption = hosts.interruption.clone();
-    signals::forward(interruption.clone());
+    signals::forward_ctrl_c(interruption.clone());
     let mut outcome = up::run(&mut hosts, &schedule, options);
     if outcome.is_err() && interruption.is_requested() {
         // The interruption has closed the SSH sessions, and the summary needs new ones.
         hosts.close();
-        log.close(Outcome::Failure);
+        log.close(DeployOutcome::Failure);
         hosts = args.target.connect(
             &checkout,
             &hosts::session_options(&checkout),
             step_log::print,
         )?;
     } else {
-        hosts.describe();
+        hosts.refresh_descriptions();
     }
     if let Err(error) = &mut outcome {
         verify::explain_failure(&mut hosts, error);
     }
     hosts.close();
-    log.close(Outcome::from_result(&outcome));
+    log.close(DeployOutcome::from_result(&outcome));
     // Ignore output errors, so that the exit code is the deploy's even if the reader has gone.
     if let Err(error) = outcome {
         let _ = output.table(&report::revisions_table(&hosts.facts, project));
         let rollback = schedule.versions.last_working.unwrap_or_default();
         if interruption.is_requested() {
-            signals::exit(&failure::interrupted_message(&hosts.facts, &rollback));
+            signals::exit_interrupted(&failure::interrupted_message(&hosts.facts, &rollback));
         }
         return Err(failure::with_next_step(
             error,
@@ -85,8 +85,8 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
             &checkout.root,
         ));
     }
-    let _ = output.table(&report::containers(&hosts.facts, project, &[]));
-    output.lines([&report::summary(
+    let _ = output.table(&report::placement_table(&hosts.facts, project, &[]));
+    output.lines([&report::summary_line(
         project,
         &hosts.facts,
         &schedule,

@@ -7,14 +7,14 @@ use compose::{files::git, options::DeployOptions};
 use multi_host::{
     messages::SessionOptions,
     plan::UpOptions,
-    project::{Checkout, References, Settings},
+    project::{Checkout, ComposeReferences, Settings},
     run::hosts::{Hosts, Reporter},
     transport::ssh,
 };
 use problem::{Error, shell_quote};
 
 use super::report::print_problems;
-use crate::commands::{release_options::ReleaseOptions, workstation::project_file};
+use crate::commands::{release_options::ReleaseOptions, workstation::find_project_file};
 
 /// The hosts of a project.
 #[derive(Debug, Args)]
@@ -52,14 +52,14 @@ pub struct Options {
 }
 
 impl Target {
-    fn file(&self) -> Option<PathBuf> {
+    fn config_path(&self) -> Option<PathBuf> {
         self.config
             .clone()
-            .or_else(|| project_file(&env::current_dir().ok()?))
+            .or_else(|| find_project_file(&env::current_dir().ok()?))
     }
 
-    pub(super) fn checkout(&self) -> Result<Checkout, Error> {
-        let file = self.file().ok_or_else(|| {
+    pub(super) fn load_checkout(&self) -> Result<Checkout, Error> {
+        let file = self.config_path().ok_or_else(|| {
             Error::msg(
                 "there is no sidecar.yaml; pass its path with --config, or run `sidecar up` next \
                  to the Compose file to print a template",
@@ -86,10 +86,12 @@ impl Target {
     }
 
     /// Returns a template for `sidecar.yaml`, if the directory has only a Compose file.
-    pub(super) fn template(&self) -> Option<String> {
-        let directory = env::current_dir().ok().filter(|_| self.file().is_none())?;
-        let References { name, services, .. } =
-            References::find(&directory, &Settings::default(), &|_| false).ok()?;
+    pub(super) fn sidecar_yaml_template(&self) -> Option<String> {
+        let directory = env::current_dir()
+            .ok()
+            .filter(|_| self.config_path().is_none())?;
+        let ComposeReferences { name, services, .. } =
+            ComposeReferences::find(&directory, &Settings::default(), &|_| false).ok()?;
         let services = crate::terminal::text::printable_message(&services.join(", "));
         Some(format!(
             "name: {name}\nhosts:  # SSH destinations, such as deploy@203.0.113.7\n  web-01: [{services}]\n"
@@ -100,7 +102,7 @@ impl Target {
 impl Options {
     /// Returns the command that deploys another version of the same services. It omits flags that
     /// override a check.
-    fn command(&self) -> String {
+    fn redeploy_command(&self) -> String {
         let mut args = vec!["sidecar".to_owned(), "up".to_owned()];
         if let Some(file) = &self.target.config {
             args.extend(["--config".to_owned(), file.display().to_string()]);
@@ -119,13 +121,13 @@ impl Options {
         .join(" ")
     }
 
-    pub(super) fn for_checkout(&self, checkout: &Checkout) -> UpOptions {
+    pub(super) fn to_up_options(&self, checkout: &Checkout) -> UpOptions {
         UpOptions {
             services: self.services.clone(),
             skip: self.target.skip.clone(),
             replace_secrets: self.replace_secrets,
-            commit: git::commit(&checkout.root),
-            command: self.command(),
+            commit: git::current_commit(&checkout.root),
+            command: self.redeploy_command(),
             deploy: DeployOptions {
                 force: self.force,
                 move_data: self.move_data,

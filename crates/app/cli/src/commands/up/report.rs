@@ -12,7 +12,8 @@ use sys::text::pluralize;
 
 use crate::terminal::{finding, table::Table, text::printable_message};
 
-const COLUMNS: [&str; 6] = ["SERVICE", "HOST", "STATUS", "IMAGE", "PORTS", "REVISION"];
+const CONTAINER_TABLE_HEADINGS: [&str; 6] =
+    ["SERVICE", "HOST", "STATUS", "IMAGE", "PORTS", "REVISION"];
 
 /// Prints problems, warnings first. A problem that several hosts share is printed once.
 pub(super) fn print_problems(problems: &[Problem]) {
@@ -31,7 +32,7 @@ pub(super) fn print_problems(problems: &[Problem]) {
 }
 
 /// The output of `--dry-run`.
-pub(super) fn plan(
+pub(super) fn dry_run_table(
     hosts: &[Host],
     RunPlan { joining, steps, .. }: &RunPlan,
     builds: bool,
@@ -68,7 +69,7 @@ pub(super) fn plan(
             .map(|host| (*host, format!("join the cluster of {inviter}")))
             .collect(),
     ];
-    groups.extend(steps.iter().map(|step| actions(hosts, step)));
+    groups.extend(steps.iter().map(|step| describe_actions(hosts, step)));
     steps_table(hosts, groups.into_iter())
 }
 
@@ -86,7 +87,7 @@ pub(super) fn steps_table(
     table
 }
 
-fn actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
+fn describe_actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
     let stages = match step {
         RunStep::Release(stages) => stages,
         RunStep::Copy(InputCopy { from, to, transfer }) => {
@@ -139,7 +140,7 @@ fn actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
             }
             continue;
         };
-        let verb = match (stage.kind, host.action(first)) {
+        let verb = match (stage.kind, host.action_for(first)) {
             (StageKind::Remove, _) => "remove",
             (StageKind::Check, _) | (_, Some(Action::Check)) => "check the health of",
             (_, Some(Action::Start)) => "start",
@@ -152,7 +153,10 @@ fn actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
 }
 
 /// The services of a project that have a container.
-pub(super) fn services<'a>(hosts: &'a [Host], project: &'a str) -> BTreeSet<&'a str> {
+pub(super) fn services_with_containers<'a>(
+    hosts: &'a [Host],
+    project: &'a str,
+) -> BTreeSet<&'a str> {
     hosts
         .iter()
         .flat_map(|host| host.containers(project))
@@ -162,14 +166,19 @@ pub(super) fn services<'a>(hosts: &'a [Host], project: &'a str) -> BTreeSet<&'a 
 
 /// Builds the table of what runs where, including services that `sidecar.yaml` places but that have
 /// no container. Empty `names` selects all services.
-pub(crate) fn containers(hosts: &[Host], project: &str, names: &[String]) -> Table {
-    container_table(hosts, project, names, &COLUMNS[..COLUMNS.len() - 1])
+pub(crate) fn placement_table(hosts: &[Host], project: &str, names: &[String]) -> Table {
+    container_table(
+        hosts,
+        project,
+        names,
+        &CONTAINER_TABLE_HEADINGS[..CONTAINER_TABLE_HEADINGS.len() - 1],
+    )
 }
 
 /// Builds the table shown after a failed deploy, with each container's revision.
 pub(super) fn revisions_table(hosts: &[Host], project: &str) -> Table {
-    let mut table = container_table(hosts, project, &[], &COLUMNS);
-    table.prefer(&["SERVICE", "HOST", "STATUS", "REVISION"]);
+    let mut table = container_table(hosts, project, &[], &CONTAINER_TABLE_HEADINGS);
+    table.prioritise_columns(&["SERVICE", "HOST", "STATUS", "REVISION"]);
     table
 }
 
@@ -183,8 +192,9 @@ fn revision(host: &Host, container: &str) -> Option<String> {
 
 fn container_table(hosts: &[Host], project: &str, names: &[String], columns: &[&str]) -> Table {
     let mut table = Table::new(columns.iter().copied());
-    let mut add = |cells: [&str; COLUMNS.len()]| table.row(&cells[..columns.len()]);
-    let mut all = services(hosts, project);
+    let mut add =
+        |cells: [&str; CONTAINER_TABLE_HEADINGS.len()]| table.row(&cells[..columns.len()]);
+    let mut all = services_with_containers(hosts, project);
     all.extend(
         hosts
             .iter()
@@ -225,7 +235,7 @@ fn container_table(hosts: &[Host], project: &str, names: &[String], columns: &[&
     table
 }
 
-pub(super) fn summary(
+pub(super) fn summary_line(
     project: &str,
     hosts: &[Host],
     plan: &RunPlan,
@@ -247,19 +257,19 @@ pub(super) fn summary(
     } else {
         format!("{subject} is up to date on {hosts}.")
     };
-    let text = with_skipped(text, &options.skip);
+    let text = with_skipped_hosts(text, &options.skip);
     match &plan.versions.mismatch {
         Some(warning) => printable_message(&format!(
             "{text} But {}; {}",
             warning.what,
-            warning.advice()
+            warning.remedy_with_command()
         )),
         None => text,
     }
 }
 
 /// Appends a reminder about skipped hosts to a command's summary line.
-pub(super) fn with_skipped(mut text: String, skipped: &[String]) -> String {
+pub(super) fn with_skipped_hosts(mut text: String, skipped: &[String]) -> String {
     if !skipped.is_empty() {
         text += &format!(
             " Run the command again when {} is back.",

@@ -12,12 +12,12 @@ const SIGINT_EXIT_CODE: i32 = 130;
 
 /// Forwards Ctrl-C to `interruption` from a separate thread, since the deploy blocks its own. If
 /// that cannot be set up, the signal keeps its usual effect.
-pub(super) fn forward(interruption: Interruption) {
+pub(super) fn forward_ctrl_c(interruption: Interruption) {
     let listen = async move {
         ctrl_c().await.ok()?;
         print_message(&format!(
             "interrupted: {}; press Ctrl-C again to exit and let the hosts finish",
-            interruption.effect()
+            interruption.describe_effect()
         ));
         // Use another thread: `request` waits for a write that a slow host may block.
         thread::spawn(move || interruption.request());
@@ -26,7 +26,7 @@ pub(super) fn forward(interruption: Interruption) {
     thread::spawn(move || {
         let runtime = runtime::Builder::new_current_thread().enable_io().build();
         if runtime.is_ok_and(|runtime| runtime.block_on(listen).is_some()) {
-            exit(
+            exit_interrupted(
                 "the hosts will finish the rollback on their own; run `sidecar ps` to see the \
                  result",
             );
@@ -34,7 +34,7 @@ pub(super) fn forward(interruption: Interruption) {
     });
 }
 
-pub(super) fn exit(message: &str) -> ! {
+pub(super) fn exit_interrupted(message: &str) -> ! {
     print_message(message);
     process::exit(SIGINT_EXIT_CODE)
 }

@@ -36,7 +36,11 @@ fn largest_instances_lose_their_ports_in_any_order_of_arrival() {
         receive(&mut state, "a", "small", Alive, 6);
         state.enforce_limits(now(6));
         assert_eq!(ids_without_ports(&state), ["large-31", "large-32"]);
-        let overloaded = Vec::from_iter(state.overloaded().map(|(host, load)| (host, load.ports)));
+        let overloaded = Vec::from_iter(
+            state
+                .overloaded_hosts()
+                .map(|(host, load)| (host, load.ports)),
+        );
         assert_eq!(overloaded, [("a", 33 * LARGE + 2)]);
     }
 }
@@ -50,7 +54,7 @@ fn peers_get_records_with_hidden_ports_as_written() {
     let mut state = with_large(0..=FITTING);
     assert_eq!(state.snapshot().digest, unlimited.snapshot().digest);
     let [sent, written] = [&state, &unlimited].map(|state| {
-        let records = crate::json::encode_replica(state.snapshot());
+        let records = crate::json::encode_push_pull_state(state.snapshot());
         let records = crate::json::decode_state(records.as_bytes()).unwrap();
         Vec::from_iter(records.into_iter().map(Result::unwrap))
     });
@@ -67,7 +71,7 @@ fn ports_stay_hidden_until_there_is_room() {
     state.member_down("a", now(7));
     state.enforce_limits(now(7));
     assert_eq!(ids_without_ports(&state), ["large-31"]);
-    assert_eq!(state.overloaded().count(), 0);
+    assert_eq!(state.overloaded_hosts().count(), 0);
     state.member_up("a", ExpiryPolicy::Membership, now(8));
     assert_eq!(state.enforce_limits(now(8)), []);
     assert_eq!(ids_without_ports(&state), ["large-31"]);
@@ -76,7 +80,7 @@ fn ports_stay_hidden_until_there_is_room() {
     let changes = state.enforce_limits(now(9));
     assert!(matches!(&changes[..], [change] if *change.service == large(FITTING, 6, Unhealthy)));
     assert_eq!(ids_without_ports(&state), [""; 0]);
-    assert_eq!(state.overloaded().count(), 0);
+    assert_eq!(state.overloaded_hosts().count(), 0);
 }
 
 #[test]
@@ -92,10 +96,10 @@ fn full_host_keeps_the_instances_with_the_lowest_ids() {
     }
     state.enforce_limits(now(5));
     assert_eq!(state.snapshot().services().count(), HOST_INSTANCES_MAX);
-    assert_eq!(state.overloaded().count(), 1);
+    assert_eq!(state.overloaded_hosts().count(), 1);
     let dropped = record(HOST_INSTANCES_MAX);
-    let again = state.apply(dropped.clone(), Author::Origin, now(6));
-    assert_eq!(again, Err(RecordRejection::NoRoom));
+    let again = state.apply(dropped.clone(), RecordAuthor::Origin, now(6));
+    assert_eq!(again, Err(RecordRejection::TooManyInstances));
     receive(&mut state, "a", "00000", Tombstone, 7);
     assert!(matches!(
         apply(&mut state, dropped, now(7)),

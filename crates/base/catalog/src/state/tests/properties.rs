@@ -82,7 +82,7 @@ impl Model {
         let (state, now) = (&mut self.state, now(self.seconds));
         match step.clone() {
             Step::Receive(record) => {
-                let applied = state.apply(record, Author::Own, now).unwrap();
+                let applied = state.apply(record, RecordAuthor::Own, now).unwrap();
                 match applied {
                     MergeOutcome::New(change) => change.into_iter().collect(),
                     MergeOutcome::Known => Vec::new(),
@@ -101,7 +101,7 @@ impl Model {
                 let limit = Timestamp::from_unix_nanos(at(10) + nanos);
                 state.forget_newer_than(limit, now)
             }
-            Step::ForgetOthers(host) => state.forget_others(&host, now),
+            Step::ForgetOthers(host) => state.forget_other_hosts(&host, now),
         }
     }
 
@@ -284,7 +284,7 @@ proptest! {
             }
             prop_assert_eq!(state.deadlines.records(), deadlines);
             prop_assert!(state.deadlines.is_consistent());
-            prop_assert!(state.deadlines.down().all(|name| !view.members.contains_key(name)));
+            prop_assert!(state.deadlines.down_hosts().all(|name| !view.members.contains_key(name)));
         }
     }
 

@@ -1,45 +1,45 @@
 //! nf_tables messages, and batches of them. nf_tables applies a batch atomically.
 
-use crate::linux::netlink::{ACK, attributes::AttributeWriter, write_message};
+use crate::linux::netlink::{NLM_F_ACK, attributes::AttributeWriter, write_message};
 
 /// Message types for tables, chains, rules, sets and their elements.
 pub mod kind {
-    pub const NEW_TABLE: u8 = 0;
-    pub const DELETE_TABLE: u8 = 2;
-    pub const NEW_CHAIN: u8 = 3;
-    pub const GET_CHAIN: u8 = 4;
-    pub const NEW_RULE: u8 = 6;
-    pub const GET_RULE: u8 = 7;
-    pub const DELETE_RULE: u8 = 8;
-    pub const NEW_SET: u8 = 9;
-    pub const NEW_ELEMENTS: u8 = 12;
-    pub const GET_ELEMENTS: u8 = 13;
-    pub const DELETE_ELEMENTS: u8 = 14;
-    pub const GET_GENERATION: u8 = 16;
+    pub const NFT_MSG_NEWTABLE: u8 = 0;
+    pub const NFT_MSG_DELTABLE: u8 = 2;
+    pub const NFT_MSG_NEWCHAIN: u8 = 3;
+    pub const NFT_MSG_GETCHAIN: u8 = 4;
+    pub const NFT_MSG_NEWRULE: u8 = 6;
+    pub const NFT_MSG_GETRULE: u8 = 7;
+    pub const NFT_MSG_DELRULE: u8 = 8;
+    pub const NFT_MSG_NEWSET: u8 = 9;
+    pub const NFT_MSG_NEWSETELEM: u8 = 12;
+    pub const NFT_MSG_GETSETELEM: u8 = 13;
+    pub const NFT_MSG_DELSETELEM: u8 = 14;
+    pub const NFT_MSG_GETGEN: u8 = 16;
 }
 
 /// Family of the agent's table: IPv4 and IPv6.
-pub const INET: u8 = 1;
-const UNSPECIFIED: u8 = 0;
+pub const NFPROTO_INET: u8 = 1;
+const NFPROTO_UNSPEC: u8 = 0;
 
 /// Length of the nfnetlink header that follows the netlink header: family, version, and a resource
 /// ID that only batch delimiters use.
 pub const NFGENMSG_BYTES: usize = 4;
 /// Subsystem number of nf_tables in nfnetlink.
-pub const SUBSYSTEM: u16 = 10;
-const BATCH_BEGIN: u16 = 0x10;
-const BATCH_END: u16 = 0x11;
+pub const NFNL_SUBSYS_NFTABLES: u16 = 10;
+const NFNL_MSG_BATCH_BEGIN: u16 = 0x10;
+const NFNL_MSG_BATCH_END: u16 = 0x11;
 
 /// Appends an nf_tables message to `bytes`.
-pub fn message(
+pub fn write_nft_message(
     bytes: &mut Vec<u8>,
     kind: u8,
     flags: u16,
     sequence: u32,
     fill: impl FnOnce(&mut AttributeWriter<'_>),
 ) {
-    let kind = SUBSYSTEM << 8 | u16::from(kind);
-    write_nfnetlink_message(bytes, kind, flags, sequence, [INET, 0, 0, 0], fill);
+    let kind = NFNL_SUBSYS_NFTABLES << 8 | u16::from(kind);
+    write_nfnetlink_message(bytes, kind, flags, sequence, [NFPROTO_INET, 0, 0, 0], fill);
 }
 
 fn write_nfnetlink_message(
@@ -71,7 +71,7 @@ impl Batch {
     /// Creates an empty batch. `first` is the sequence number of its begin delimiter.
     pub fn new(first: u32) -> Self {
         let mut bytes = Vec::with_capacity(4096);
-        write_delimiter(&mut bytes, BATCH_BEGIN, first);
+        write_delimiter(&mut bytes, NFNL_MSG_BATCH_BEGIN, first);
         Self {
             bytes,
             first,
@@ -82,7 +82,7 @@ impl Batch {
 
     pub fn add(&mut self, kind: u8, flags: u16, fill: impl FnOnce(&mut AttributeWriter<'_>)) {
         self.last = Some(self.bytes.len());
-        message(&mut self.bytes, kind, flags, self.next, fill);
+        write_nft_message(&mut self.bytes, kind, flags, self.next, fill);
         self.next = self.next.wrapping_add(1);
     }
 
@@ -101,29 +101,29 @@ impl Batch {
     pub fn finish(mut self) -> (Vec<u8>, u32, u32) {
         if let Some(last) = self.last {
             let flags = last + 6;
-            self.bytes[flags] |= ACK.to_ne_bytes()[0];
-            self.bytes[flags + 1] |= ACK.to_ne_bytes()[1];
+            self.bytes[flags] |= NLM_F_ACK.to_ne_bytes()[0];
+            self.bytes[flags + 1] |= NLM_F_ACK.to_ne_bytes()[1];
         }
-        write_delimiter(&mut self.bytes, BATCH_END, self.next);
+        write_delimiter(&mut self.bytes, NFNL_MSG_BATCH_END, self.next);
         (self.bytes, self.first, self.next.wrapping_sub(1))
     }
 }
 
 fn write_delimiter(bytes: &mut Vec<u8>, kind: u16, sequence: u32) {
-    let [high, low] = SUBSYSTEM.to_be_bytes();
+    let [high, low] = NFNL_SUBSYS_NFTABLES.to_be_bytes();
     write_nfnetlink_message(
         bytes,
         kind,
         0,
         sequence,
-        [UNSPECIFIED, 0, high, low],
+        [NFPROTO_UNSPEC, 0, high, low],
         |_| {},
     );
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::linux::netlink::{CREATE, Messages, REQUEST};
+    use crate::linux::netlink::{Messages, NLM_F_CREATE, NLM_F_REQUEST};
 
     use super::*;
 
@@ -131,20 +131,22 @@ mod tests {
     fn batch_has_delimiters_and_requests_one_acknowledgement() {
         let mut batch = Batch::new(7);
         assert!(batch.is_empty());
-        batch.add(kind::NEW_TABLE, CREATE, |table| table.text(1, "t"));
-        batch.add(kind::DELETE_TABLE, 0, |table| table.text(1, "t"));
+        batch.add(kind::NFT_MSG_NEWTABLE, NLM_F_CREATE, |table| {
+            table.put_string(1, "t")
+        });
+        batch.add(kind::NFT_MSG_DELTABLE, 0, |table| table.put_string(1, "t"));
         let (bytes, first, last) = batch.finish();
         assert_eq!((first, last), (7, 9));
         let seen: Vec<_> = Messages(&bytes)
             .map(|message| (message.kind, message.flags, message.sequence))
             .collect();
-        let new = SUBSYSTEM << 8 | u16::from(kind::NEW_TABLE);
-        let delete = SUBSYSTEM << 8 | u16::from(kind::DELETE_TABLE);
+        let new = NFNL_SUBSYS_NFTABLES << 8 | u16::from(kind::NFT_MSG_NEWTABLE);
+        let delete = NFNL_SUBSYS_NFTABLES << 8 | u16::from(kind::NFT_MSG_DELTABLE);
         let expected = [
-            (BATCH_BEGIN, REQUEST, 7),
-            (new, REQUEST | CREATE, 8),
-            (delete, REQUEST | ACK, 9),
-            (BATCH_END, REQUEST, 10),
+            (NFNL_MSG_BATCH_BEGIN, NLM_F_REQUEST, 7),
+            (new, NLM_F_REQUEST | NLM_F_CREATE, 8),
+            (delete, NLM_F_REQUEST | NLM_F_ACK, 9),
+            (NFNL_MSG_BATCH_END, NLM_F_REQUEST, 10),
         ];
         assert_eq!(seen, expected);
         assert_eq!(bytes[16..20], [0, 0, 0, 10]);

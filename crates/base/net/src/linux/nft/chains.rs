@@ -1,27 +1,27 @@
 //! Base chains of all tables, also those of other programs. A base chain gets packets from a hook
 //! of netfilter.
 
-use super::batch::{NFGENMSG_BYTES, SUBSYSTEM, kind};
+use super::batch::{NFGENMSG_BYTES, NFNL_SUBSYS_NFTABLES, kind};
 use crate::linux::netlink::{
-    DUMP, NetlinkError, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER,
+    NLM_F_DUMP, NetlinkError, attributes::AttributeReader, exchange, protocols::NETLINK_NETFILTER,
 };
 
 /// `NF_INET_PRE_ROUTING`: the hook for all packets that arrive.
-pub const PRE_ROUTING: u32 = 0;
+pub const NF_INET_PRE_ROUTING: u32 = 0;
 /// `NF_INET_LOCAL_IN`: the hook for packets to this host.
-pub const LOCAL_IN: u32 = 1;
+pub const NF_INET_LOCAL_IN: u32 = 1;
 
 /// `NFTA_CHAIN_TABLE`, `_NAME`, `_HOOK` with `NFTA_HOOK_HOOKNUM`, and `_TYPE`.
-const TABLE: u16 = 1;
-const NAME: u16 = 3;
-const HOOK: u16 = 4;
-const HOOK_NUMBER: u16 = 1;
-const TYPE: u16 = 7;
+const NFTA_CHAIN_TABLE: u16 = 1;
+const NFTA_CHAIN_NAME: u16 = 3;
+const NFTA_CHAIN_HOOK: u16 = 4;
+const NFTA_HOOK_HOOKNUM: u16 = 1;
+const NFTA_CHAIN_TYPE: u16 = 7;
 
 /// A base chain, in a message of the kernel.
 #[derive(Debug)]
 pub struct BaseChain<'a> {
-    /// Family of its table, such as [`INET`](super::batch::INET).
+    /// Family of its table, such as [`NFPROTO_INET`](super::batch::NFPROTO_INET).
     pub family: u8,
     /// Name of its table.
     pub table: &'a str,
@@ -29,7 +29,7 @@ pub struct BaseChain<'a> {
     pub name: &'a str,
     /// `filter`, `nat` or `route`.
     pub chain_type: &'a str,
-    /// Number of its hook, such as [`LOCAL_IN`].
+    /// Number of its hook, such as [`NF_INET_LOCAL_IN`].
     pub hook: u32,
 }
 
@@ -38,7 +38,10 @@ pub struct BaseChain<'a> {
 /// # Errors
 /// If the netlink request fails, for example without `CAP_NET_ADMIN`.
 pub fn list(take: &mut dyn FnMut(BaseChain<'_>)) -> Result<(), NetlinkError> {
-    let request = (SUBSYSTEM << 8 | u16::from(kind::GET_CHAIN), DUMP);
+    let request = (
+        NFNL_SUBSYS_NFTABLES << 8 | u16::from(kind::NFT_MSG_GETCHAIN),
+        NLM_F_DUMP,
+    );
     let all_families = [0; NFGENMSG_BYTES];
     exchange(NETLINK_NETFILTER, request, &all_families, |message| {
         if let Some(chain) = parse(message) {
@@ -53,31 +56,35 @@ fn parse(message: &[u8]) -> Option<BaseChain<'_>> {
     let attributes = AttributeReader::new(attributes);
     Some(BaseChain {
         family: subhead[0],
-        table: attributes.text(TABLE)?,
-        name: attributes.text(NAME)?,
-        chain_type: attributes.text(TYPE)?,
-        hook: attributes.nested(HOOK)?.number(HOOK_NUMBER)?,
+        table: attributes.get_string(NFTA_CHAIN_TABLE)?,
+        name: attributes.get_string(NFTA_CHAIN_NAME)?,
+        chain_type: attributes.get_string(NFTA_CHAIN_TYPE)?,
+        hook: attributes
+            .get_nested(NFTA_CHAIN_HOOK)?
+            .get_u32(NFTA_HOOK_HOOKNUM)?,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::linux::netlink::{IPV4, attributes::AttributeWriter};
+    use crate::linux::netlink::{AF_INET, attributes::AttributeWriter};
 
     #[test]
     fn only_chains_with_a_hook_are_parsed() {
-        let mut message = vec![IPV4, 0, 0, 0];
+        let mut message = vec![AF_INET, 0, 0, 0];
         let mut attributes = AttributeWriter::new(&mut message);
-        attributes.text(TABLE, "firewall");
-        attributes.text(NAME, "input");
+        attributes.put_string(NFTA_CHAIN_TABLE, "firewall");
+        attributes.put_string(NFTA_CHAIN_NAME, "input");
         assert!(parse(&message).is_none());
 
         let mut attributes = AttributeWriter::new(&mut message);
-        attributes.nested(HOOK, |hook| hook.number(HOOK_NUMBER, LOCAL_IN));
-        attributes.text(TYPE, "filter");
+        attributes.put_nested(NFTA_CHAIN_HOOK, |hook| {
+            hook.put_u32(NFTA_HOOK_HOOKNUM, NF_INET_LOCAL_IN)
+        });
+        attributes.put_string(NFTA_CHAIN_TYPE, "filter");
         let chain = parse(&message).unwrap();
-        assert_eq!((chain.family, chain.hook), (IPV4, LOCAL_IN));
+        assert_eq!((chain.family, chain.hook), (AF_INET, NF_INET_LOCAL_IN));
         let texts = [chain.table, chain.name, chain.chain_type];
         assert_eq!(texts, ["firewall", "input", "filter"]);
         assert!(parse(&[]).is_none());

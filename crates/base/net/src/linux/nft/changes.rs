@@ -9,11 +9,11 @@ use tokio::{
 };
 
 /// `NFNLGRP_NFTABLES`.
-const GROUP: u32 = 7;
+const NFNLGRP_NFTABLES: u32 = 7;
 /// Minimum time between two notifications, for hosts whose rules change all the time.
-const MIN_INTERVAL: Duration = Duration::from_millis(50);
+const NOTIFICATION_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Maximum number of messages that are discarded for one notification.
-const MESSAGES_MAX: usize = 4096;
+const DISCARDED_MESSAGES_MAX: usize = 4096;
 
 /// A subscription to nf_tables change notifications.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ impl ChangeSubscription {
     /// Subscribes, which needs `CAP_NET_ADMIN`.
     pub fn subscribe() -> io::Result<Self> {
         let socket = netlink::connect(NETLINK_NETFILTER)?;
-        socket.add_membership(GROUP)?;
+        socket.add_membership(NFNLGRP_NFTABLES)?;
         // Ignore buffer overruns: a single notification is enough to detect a change.
         socket.set_no_enobufs(true)?;
         Ok(Self {
@@ -43,11 +43,11 @@ impl ChangeSubscription {
         // The content does not matter, so a short buffer may cut it off.
         let mut buffer = [0; 16];
         drop(self.socket.recv(&mut buffer).await);
-        for _ in 0..MESSAGES_MAX {
+        for _ in 0..DISCARDED_MESSAGES_MAX {
             if self.socket.try_recv(&mut buffer).is_err() {
                 break;
             }
         }
-        self.quiet_until = Instant::now() + MIN_INTERVAL;
+        self.quiet_until = Instant::now() + NOTIFICATION_INTERVAL_MIN;
     }
 }

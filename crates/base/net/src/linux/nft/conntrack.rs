@@ -7,7 +7,7 @@ use std::{
 
 use super::batch::NFGENMSG_BYTES;
 use crate::linux::netlink::{
-    ACK, DUMP, IPV4, IPV6, NetlinkError,
+    AF_INET, AF_INET6, NLM_F_ACK, NLM_F_DUMP, NetlinkError,
     attributes::{AttributeReader, AttributeWriter},
     exchange, ip_bytes,
     protocols::NETLINK_NETFILTER,
@@ -15,17 +15,17 @@ use crate::linux::netlink::{
 };
 
 /// Numbers of the transport protocols.
-pub const TCP: u8 = 6;
-pub const UDP: u8 = 17;
+pub const IPPROTO_TCP: u8 = 6;
+pub const IPPROTO_UDP: u8 = 17;
 /// `IPCTNL_MSG_CT_GET` and `_DELETE`, with their subsystem.
-const GET: u16 = 0x101;
-const DELETE: u16 = 0x102;
+const GET_ENTRY_MESSAGE_TYPE: u16 = 0x101;
+const DELETE_ENTRY_MESSAGE_TYPE: u16 = 0x102;
 /// `CTA_TUPLE_ORIG`, `CTA_TUPLE_REPLY` and `CTA_PROTOINFO`.
-const ORIGINAL: u16 = 1;
-const REPLY: u16 = 2;
-const PROTOCOL_INFO: u16 = 4;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_PROTOINFO: u16 = 4;
 /// `TCP_CONNTRACK_TIME_WAIT` and `_CLOSE`.
-const CLOSED: [u8; 2] = [7, 8];
+const CLOSED_TCP_STATES: [u8; 2] = [7, 8];
 
 /// An entry of the connection tracking table.
 #[derive(Debug)]
@@ -47,9 +47,14 @@ impl ConntrackEntry {
     /// Lists the selected connections of all address families.
     pub fn list(is_selected: impl Fn(&Self) -> bool) -> Result<Vec<Self>, NetlinkError> {
         let (mut connections, request) = (Vec::new(), [0; NFGENMSG_BYTES]);
-        exchange(NETLINK_NETFILTER, (GET, DUMP), &request, |message| {
-            connections.extend(Self::parse(message).filter(&is_selected));
-        })?;
+        exchange(
+            NETLINK_NETFILTER,
+            (GET_ENTRY_MESSAGE_TYPE, NLM_F_DUMP),
+            &request,
+            |message| {
+                connections.extend(Self::parse(message).filter(&is_selected));
+            },
+        )?;
         Ok(connections)
     }
 
@@ -57,24 +62,29 @@ impl ConntrackEntry {
     /// UDP client's next packet is translated afresh.
     pub fn delete(&self) {
         // The entry may have expired.
-        let _ = exchange(NETLINK_NETFILTER, (DELETE, ACK), &self.message, |_| {});
+        let _ = exchange(
+            NETLINK_NETFILTER,
+            (DELETE_ENTRY_MESSAGE_TYPE, NLM_F_ACK),
+            &self.message,
+            |_| {},
+        );
     }
 
     fn parse(message: &[u8]) -> Option<Self> {
         let attributes = AttributeReader::new(message.get(NFGENMSG_BYTES..)?);
         // `CTA_PROTOINFO_TCP` and its `_STATE`.
         let tcp = attributes
-            .nested(PROTOCOL_INFO)
-            .and_then(|info| info.nested(1));
-        let state = tcp.and_then(|tcp| tcp.value(1)?.first());
-        let original = attributes.nested(ORIGINAL)?;
-        let (server, client) = tuple(&attributes.nested(REPLY)?)?;
+            .get_nested(CTA_PROTOINFO)
+            .and_then(|info| info.get_nested(1));
+        let state = tcp.and_then(|tcp| tcp.get_bytes(1)?.first());
+        let original = attributes.get_nested(CTA_TUPLE_ORIG)?;
+        let (server, client) = parse_address_tuple(&attributes.get_nested(CTA_TUPLE_REPLY)?)?;
         Some(Self {
             // `CTA_TUPLE_PROTO` and its `CTA_PROTO_NUM`.
-            protocol: *original.nested(2)?.value(1)?.first()?,
-            original: tuple(&original)?,
+            protocol: *original.get_nested(2)?.get_bytes(1)?.first()?,
+            original: parse_address_tuple(&original)?,
             translated: (client, server),
-            is_closed: state.is_some_and(|state| CLOSED.contains(state)),
+            is_closed: state.is_some_and(|state| CLOSED_TCP_STATES.contains(state)),
             message: message.to_vec(),
         })
     }
@@ -96,32 +106,37 @@ pub fn is_loopback_untracked(ip: IpAddr) -> bool {
         return false;
     };
     let (family, source, destination) = if ip.is_ipv4() {
-        (IPV4, 1, 2)
+        (AF_INET, 1, 2)
     } else {
-        (IPV6, 3, 4)
+        (AF_INET6, 3, 4)
     };
     let mut request = vec![family, 0, 0, 0];
-    AttributeWriter::new(&mut request).nested(ORIGINAL, |tuple| {
-        tuple.nested(1, |ips| {
-            ips.bytes(source, &ip_bytes(ip));
-            ips.bytes(destination, &ip_bytes(ip));
+    AttributeWriter::new(&mut request).put_nested(CTA_TUPLE_ORIG, |tuple| {
+        tuple.put_nested(1, |ips| {
+            ips.put_bytes(source, &ip_bytes(ip));
+            ips.put_bytes(destination, &ip_bytes(ip));
         });
-        tuple.nested(2, |ports| {
-            ports.bytes(1, &[UDP]);
-            ports.bytes(2, &address.port().to_be_bytes());
-            ports.bytes(3, &address.port().to_be_bytes());
+        tuple.put_nested(2, |ports| {
+            ports.put_bytes(1, &[IPPROTO_UDP]);
+            ports.put_bytes(2, &address.port().to_be_bytes());
+            ports.put_bytes(3, &address.port().to_be_bytes());
         });
     });
-    let deleted = exchange(NETLINK_NETFILTER, (DELETE, ACK), &request, |_| {});
+    let deleted = exchange(
+        NETLINK_NETFILTER,
+        (DELETE_ENTRY_MESSAGE_TYPE, NLM_F_ACK),
+        &request,
+        |_| {},
+    );
     matches!(deleted, Err(NetlinkError::Refused(error)) if error.kind() == io::ErrorKind::NotFound)
 }
 
 /// Source and destination in `CTA_TUPLE_IP` and `CTA_TUPLE_PROTO`.
-fn tuple(attributes: &AttributeReader<'_>) -> Option<(SocketAddr, SocketAddr)> {
-    let (ips, ports) = (attributes.nested(1)?, attributes.nested(2)?);
+fn parse_address_tuple(attributes: &AttributeReader<'_>) -> Option<(SocketAddr, SocketAddr)> {
+    let (ips, ports) = (attributes.get_nested(1)?, attributes.get_nested(2)?);
     let address = |ipv4, ipv6, port| {
-        let ip = read_ip(ips.value(ipv4).or_else(|| ips.value(ipv6))?)?;
-        let port = u16::from_be_bytes(*ports.value(port)?.first_chunk()?);
+        let ip = read_ip(ips.get_bytes(ipv4).or_else(|| ips.get_bytes(ipv6))?)?;
+        let port = u16::from_be_bytes(*ports.get_bytes(port)?.first_chunk()?);
         Some(SocketAddr::new(ip, port))
     };
     address(1, 3, 2).zip(address(2, 4, 3))

@@ -4,7 +4,7 @@
 use crate::linux::netlink::attributes::AttributeWriter;
 
 /// The first of the 16 registers of four bytes. A longer value also occupies the following ones.
-pub const REGISTER: u32 = 8;
+pub const FIRST_REGISTER: u32 = 8;
 
 /// Keys of `meta`: packet properties.
 pub const META_FAMILY: u32 = 15;
@@ -12,48 +12,48 @@ pub const META_PROTOCOL: u32 = 16;
 pub const META_INPUT_KIND: u32 = 26;
 
 /// Base of a payload offset.
-pub const NETWORK_HEADER: u32 = 1;
-pub const TRANSPORT_HEADER: u32 = 2;
+pub const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
+pub const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
 
 /// Offset of the flags in a TCP header, and two of them (RFC 9293, 3.1).
-pub const TCP_FLAGS: u32 = 13;
-pub const SYN: u8 = 0x02;
-pub const ACK: u8 = 0x10;
+pub const TCP_FLAGS_OFFSET: u32 = 13;
+pub const TCP_FLAG_SYN: u8 = 0x02;
+pub const TCP_FLAG_ACK: u8 = 0x10;
 
 /// `NFT_CMP_EQ`.
-const EQUAL: u32 = 0;
+const NFT_CMP_EQ: u32 = 0;
 
-const LIST_ELEMENT: u16 = 1;
-const NAME: u16 = 1;
-const DATA: u16 = 2;
-const DATA_VALUE: u16 = 1;
+const NFTA_LIST_ELEM: u16 = 1;
+const NFTA_EXPR_NAME: u16 = 1;
+const NFTA_EXPR_DATA: u16 = 2;
+const NFTA_DATA_VALUE: u16 = 1;
 
 /// Writes a sequence of expressions.
 #[derive(Debug)]
-pub struct Expressions<'a, 'b>(pub &'a mut AttributeWriter<'b>);
+pub struct ExpressionWriter<'a, 'b>(pub &'a mut AttributeWriter<'b>);
 
-impl Expressions<'_, '_> {
+impl ExpressionWriter<'_, '_> {
     fn add(&mut self, name: &str, fill: impl FnOnce(&mut AttributeWriter<'_>)) -> &mut Self {
-        self.0.nested(LIST_ELEMENT, |expression| {
-            expression.text(NAME, name);
-            expression.nested(DATA, fill);
+        self.0.put_nested(NFTA_LIST_ELEM, |expression| {
+            expression.put_string(NFTA_EXPR_NAME, name);
+            expression.put_nested(NFTA_EXPR_DATA, fill);
         });
         self
     }
 
-    pub fn meta(&mut self, key: u32) -> &mut Self {
+    pub fn load_meta(&mut self, key: u32) -> &mut Self {
         self.add("meta", |attributes| {
-            attributes.number(1, REGISTER);
-            attributes.number(2, key);
+            attributes.put_u32(1, FIRST_REGISTER);
+            attributes.put_u32(2, key);
         })
     }
 
-    pub fn payload(&mut self, base: u32, offset: u32, length: u32) -> &mut Self {
-        self.payload_into(REGISTER, base, offset, length)
+    pub fn load_payload(&mut self, base: u32, offset: u32, length: u32) -> &mut Self {
+        self.load_payload_into(FIRST_REGISTER, base, offset, length)
     }
 
     /// Loads a field of the packet into another register than the first.
-    pub fn payload_into(
+    pub fn load_payload_into(
         &mut self,
         register: u32,
         base: u32,
@@ -61,25 +61,29 @@ impl Expressions<'_, '_> {
         length: u32,
     ) -> &mut Self {
         self.add("payload", |attributes| {
-            attributes.number(1, register);
-            attributes.number(2, base);
-            attributes.number(3, offset);
-            attributes.number(4, length);
+            attributes.put_u32(1, register);
+            attributes.put_u32(2, base);
+            attributes.put_u32(3, offset);
+            attributes.put_u32(4, length);
         })
     }
 
     /// Loads the transport protocol and the destination port.
-    pub fn protocol_and_port(&mut self) -> &mut Self {
-        self.meta(META_PROTOCOL)
-            .payload_into(REGISTER + 1, TRANSPORT_HEADER, 2, 2)
+    pub fn load_protocol_and_port(&mut self) -> &mut Self {
+        self.load_meta(META_PROTOCOL).load_payload_into(
+            FIRST_REGISTER + 1,
+            NFT_PAYLOAD_TRANSPORT_HEADER,
+            2,
+            2,
+        )
     }
 
     /// Continues if the packet is for a socket that listens at all addresses.
     pub fn is_for_wildcard_socket(&mut self) -> &mut Self {
         self.add("socket", |attributes| {
             // `NFT_SOCKET_WILDCARD`.
-            attributes.number(1, 2);
-            attributes.number(2, REGISTER);
+            attributes.put_u32(1, 2);
+            attributes.put_u32(2, FIRST_REGISTER);
         })
         .equals(&[1])
     }
@@ -89,34 +93,34 @@ impl Expressions<'_, '_> {
     /// earlier connection's TIME_WAIT socket.
     pub fn tproxy(&mut self, family: u8) -> &mut Self {
         self.add("tproxy", |attributes| {
-            attributes.number(1, family.into());
-            attributes.number(2, REGISTER);
+            attributes.put_u32(1, family.into());
+            attributes.put_u32(2, FIRST_REGISTER);
         })
     }
 
     /// Drops a TCP packet, and answers it with a reset.
     pub fn reject_with_reset(&mut self) -> &mut Self {
         // `NFT_REJECT_TCP_RST`.
-        self.add("reject", |attributes| attributes.number(1, 1))
+        self.add("reject", |attributes| attributes.put_u32(1, 1))
     }
 
     /// Continues if the registers have this value.
     pub fn equals(&mut self, value: &[u8]) -> &mut Self {
         self.add("cmp", |attributes| {
-            attributes.number(1, REGISTER);
-            attributes.number(2, EQUAL);
-            attributes.nested(3, |attributes| attributes.bytes(DATA_VALUE, value));
+            attributes.put_u32(1, FIRST_REGISTER);
+            attributes.put_u32(2, NFT_CMP_EQ);
+            attributes.put_nested(3, |attributes| attributes.put_bytes(NFTA_DATA_VALUE, value));
         })
     }
 
     /// Continues if the byte in the register has these bits.
     pub fn has_bits(&mut self, bits: u8) -> &mut Self {
         self.add("bitwise", |attributes| {
-            attributes.number(1, REGISTER);
-            attributes.number(2, REGISTER);
-            attributes.number(3, 1);
-            attributes.nested(4, |mask| mask.bytes(DATA_VALUE, &[bits]));
-            attributes.nested(5, |xor| xor.bytes(DATA_VALUE, &[0]));
+            attributes.put_u32(1, FIRST_REGISTER);
+            attributes.put_u32(2, FIRST_REGISTER);
+            attributes.put_u32(3, 1);
+            attributes.put_nested(4, |mask| mask.put_bytes(NFTA_DATA_VALUE, &[bits]));
+            attributes.put_nested(5, |xor| xor.put_bytes(NFTA_DATA_VALUE, &[0]));
         })
         .equals(&[bits])
     }
@@ -124,17 +128,17 @@ impl Expressions<'_, '_> {
     /// Continues if the set contains the value in the registers.
     pub fn is_in_set(&mut self, set: &str) -> &mut Self {
         self.add("lookup", |attributes| {
-            attributes.text(1, set);
-            attributes.number(2, REGISTER);
+            attributes.put_string(1, set);
+            attributes.put_u32(2, FIRST_REGISTER);
         })
     }
 
     /// Loads the value that a map has for the key in the registers.
     pub fn map_lookup(&mut self, map: &str) -> &mut Self {
         self.add("lookup", |attributes| {
-            attributes.text(1, map);
-            attributes.number(2, REGISTER);
-            attributes.number(3, REGISTER);
+            attributes.put_string(1, map);
+            attributes.put_u32(2, FIRST_REGISTER);
+            attributes.put_u32(3, FIRST_REGISTER);
         })
     }
 
@@ -142,11 +146,11 @@ impl Expressions<'_, '_> {
     /// `port_register` if there is one.
     pub fn dnat(&mut self, family: u8, port_register: Option<u32>) -> &mut Self {
         self.add("nat", |attributes| {
-            attributes.number(1, 1);
-            attributes.number(2, family.into());
-            attributes.number(3, REGISTER);
+            attributes.put_u32(1, 1);
+            attributes.put_u32(2, family.into());
+            attributes.put_u32(3, FIRST_REGISTER);
             if let Some(port_register) = port_register {
-                attributes.number(5, port_register);
+                attributes.put_u32(5, port_register);
             }
         })
     }

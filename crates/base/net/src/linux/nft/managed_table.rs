@@ -1,12 +1,12 @@
 //! A small nf_tables table with fixed rules and one set or map. It is kept in the desired state,
 //! and restored after changes by other programs.
 
-use crate::linux::netlink::{CREATE, attributes::AttributeWriter};
+use crate::linux::netlink::{NLM_F_CREATE, attributes::AttributeWriter};
 
 use super::{
     batch::{Batch, kind},
-    socket::{Nft, NftError},
-    table::{Elements, Rules, Ruleset, elements, rules},
+    socket::{NftConnection, NftError},
+    table::{Elements, Rules, Ruleset, read_elements, read_rules},
 };
 
 /// An nf_tables table that is kept in a desired state.
@@ -17,7 +17,7 @@ pub struct ManagedTable {
     set: &'static str,
     /// Writes the chains, the set and the rules of a new table.
     fill: fn(&Ruleset, &mut Batch),
-    nft: Option<Nft>,
+    nft: Option<NftConnection>,
     /// The nf_tables generation at which the table was last known to be correct; `None` if its
     /// state is unknown.
     generation: Option<u32>,
@@ -56,7 +56,7 @@ impl ManagedTable {
     }
 
     /// Rebuilds the table if another program has changed it. Returns whether it was rebuilt.
-    pub fn restore(&mut self) -> Result<bool, NftError> {
+    pub fn restore_if_changed(&mut self) -> Result<bool, NftError> {
         if self.is_unchanged()? {
             return Ok(false);
         }
@@ -85,54 +85,54 @@ impl ManagedTable {
             return Ok(true);
         }
         let (table, set) = (self.ruleset.table.clone(), self.set);
-        let nft = self.nft()?;
+        let nft = self.nft_connection()?;
         let generation = nft.generation()?;
         if expected == generation {
             return Ok(true);
         }
-        if rules(nft, &table)? != self.rules {
+        if read_rules(nft, &table)? != self.rules {
             return Ok(false);
         }
-        let current = elements(self.nft()?, &table, set)?;
+        let current = read_elements(self.nft_connection()?, &table, set)?;
         self.generation = Some(generation);
         Ok(Some(current) == self.elements)
     }
 
-    fn nft(&mut self) -> Result<&mut Nft, NftError> {
+    fn nft_connection(&mut self) -> Result<&mut NftConnection, NftError> {
         match &mut self.nft {
             Some(nft) => Ok(nft),
-            none => Ok(none.insert(Nft::open()?)),
+            none => Ok(none.insert(NftConnection::open()?)),
         }
     }
 
     fn build(&mut self) -> Result<(), NftError> {
         self.generation = None;
         let (ruleset, wanted) = (self.ruleset.clone(), self.elements.clone());
-        let generation = self.nft()?.generation()?;
-        let mut batch = self.nft()?.batch();
+        let generation = self.nft_connection()?.generation()?;
+        let mut batch = self.nft_connection()?.new_batch();
         let table = &ruleset.table;
-        let name = |attributes: &mut AttributeWriter<'_>| attributes.text(1, table);
+        let name = |attributes: &mut AttributeWriter<'_>| attributes.put_string(1, table);
         // Ensures that there is a table to delete.
-        batch.add(kind::NEW_TABLE, CREATE, name);
-        batch.add(kind::DELETE_TABLE, 0, name);
+        batch.add(kind::NFT_MSG_NEWTABLE, NLM_F_CREATE, name);
+        batch.add(kind::NFT_MSG_DELTABLE, 0, name);
         if wanted.is_some() {
-            batch.add(kind::NEW_TABLE, CREATE, name);
+            batch.add(kind::NFT_MSG_NEWTABLE, NLM_F_CREATE, name);
             (self.fill)(&ruleset, &mut batch);
         }
         let added = wanted
             .iter()
             .flatten()
-            .map(|element| (kind::NEW_ELEMENTS, element));
+            .map(|element| (kind::NFT_MSG_NEWSETELEM, element));
         let commits = self.commit(batch, added)?;
         self.rules = if wanted.is_none() {
             Rules::new()
         } else {
-            rules(self.nft()?, table)?
+            read_rules(self.nft_connection()?, table)?
         };
         // An unexpected generation means that another program made a concurrent change. The rules
         // just read may then be that program's, so the state stays unknown.
         let expected = generation.wrapping_add(commits);
-        self.generation = (self.nft()?.generation()? == expected).then_some(expected);
+        self.generation = (self.nft_connection()?.generation()? == expected).then_some(expected);
         Ok(())
     }
 
@@ -141,12 +141,12 @@ impl ManagedTable {
         let left = before
             .iter()
             .filter(|(key, value)| wanted.get(*key) != Some(value));
-        let left = left.map(|element| (kind::DELETE_ELEMENTS, element));
+        let left = left.map(|element| (kind::NFT_MSG_DELSETELEM, element));
         let new = wanted
             .iter()
             .filter(|(key, value)| before.get(*key) != Some(value));
-        let new = new.map(|element| (kind::NEW_ELEMENTS, element));
-        let batch = self.nft()?.batch();
+        let new = new.map(|element| (kind::NFT_MSG_NEWSETELEM, element));
+        let batch = self.nft_connection()?.new_batch();
         let commits = self.commit(batch, left.chain(new))?;
         self.generation = self
             .generation
@@ -162,15 +162,15 @@ impl ManagedTable {
         changes: impl Iterator<Item = (u8, (&'a Vec<u8>, &'a Vec<u8>))>,
     ) -> Result<u32, NftError> {
         let (ruleset, set) = (self.ruleset.clone(), self.set);
-        let nft = self.nft()?;
+        let nft = self.nft_connection()?;
         let mut commits = 1;
         for (kind, (key, value)) in changes {
             if batch.len() > nft.batch_bytes_max() {
                 nft.commit(batch)?;
-                batch = nft.batch();
+                batch = nft.new_batch();
                 commits += 1;
             }
-            ruleset.element(&mut batch, kind, set, key, value);
+            ruleset.write_element_change(&mut batch, kind, set, key, value);
         }
         nft.commit(batch)?;
         Ok(commits)

@@ -5,7 +5,7 @@ use std::io;
 
 use super::batch::{self, Batch, NFGENMSG_BYTES, kind};
 use crate::linux::netlink::{
-    self, ACK, DUMP, HEADER_BYTES, Message, Messages, Socket,
+    self, HEADER_BYTES, Message, Messages, NLM_F_ACK, NLM_F_DUMP, Socket,
     attributes::{AttributeReader, AttributeWriter},
     protocols::NETLINK_NETFILTER,
 };
@@ -18,13 +18,13 @@ const SEND_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 /// own data.
 const BATCH_BYTES_MIN: usize = 64 * 1024;
 /// Size of the receive buffer. The parts of a dump are shorter.
-const RECEIVE_BYTES: usize = 256 * 1024;
+const RECEIVE_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum attempts for a dump that is interrupted by changes.
 const DUMP_ATTEMPTS_MAX: usize = 16;
 
 /// `NLM_F_DUMP_INTR` and `NLM_F_ACK_TLVS`.
-const INTERRUPTED: u16 = 0x10;
-const HAS_ATTRIBUTES: u16 = 0x200;
+const NLM_F_DUMP_INTR: u16 = 0x10;
+const NLM_F_ACK_TLVS: u16 = 0x200;
 
 /// Error of an nf_tables request.
 #[derive(Debug, thiserror::Error)]
@@ -49,14 +49,14 @@ pub enum NftError {
 }
 
 /// A connection to nf_tables.
-pub struct Nft {
+pub struct NftConnection {
     socket: Socket,
     sequence: u32,
     batch_bytes_max: usize,
     buffer: Vec<u8>,
 }
 
-impl std::fmt::Debug for Nft {
+impl std::fmt::Debug for NftConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Nft")
             .field("batch_bytes_max", &self.batch_bytes_max)
@@ -64,7 +64,7 @@ impl std::fmt::Debug for Nft {
     }
 }
 
-impl Nft {
+impl NftConnection {
     pub fn open() -> Result<Self, NftError> {
         let socket = netlink::connect(NETLINK_NETFILTER).map_err(NftError::Socket)?;
         // Errors come without the failed message, and with an extended error message if the kernel
@@ -81,12 +81,12 @@ impl Nft {
             socket,
             sequence: 1,
             batch_bytes_max,
-            buffer: Vec::with_capacity(RECEIVE_BYTES),
+            buffer: Vec::with_capacity(RECEIVE_BUFFER_BYTES),
         })
     }
 
     /// A new batch.
-    pub fn batch(&self) -> Batch {
+    pub fn new_batch(&self) -> Batch {
         Batch::new(self.sequence)
     }
 
@@ -109,7 +109,7 @@ impl Nft {
             for message in Messages(&self.buffer) {
                 let is_ours = message.sequence == first
                     || last.wrapping_sub(message.sequence) < last.wrapping_sub(first);
-                if message.kind != netlink::ERROR || !is_ours {
+                if message.kind != netlink::NLMSG_ERROR || !is_ours {
                     continue;
                 }
                 if let Some(error) = kernel_error(&message) {
@@ -126,10 +126,10 @@ impl Nft {
     pub fn generation(&mut self) -> Result<u32, NftError> {
         let mut generation = None;
         self.request(
-            kind::GET_GENERATION,
+            kind::NFT_MSG_GETGEN,
             0,
             |_| {},
-            |response| generation = response.number(1),
+            |response| generation = response.get_u32(1),
         )?;
         generation.ok_or_else(|| NftError::InvalidResponse(io::ErrorKind::InvalidData.into()))
     }
@@ -144,7 +144,8 @@ impl Nft {
     ) -> Result<T, NftError> {
         for _ in 0..DUMP_ATTEMPTS_MAX {
             let mut objects = T::default();
-            let steady = self.request(kind, DUMP, &fill, |object| take(&mut objects, object))?;
+            let steady =
+                self.request(kind, NLM_F_DUMP, &fill, |object| take(&mut objects, object))?;
             if steady {
                 return Ok(objects);
             }
@@ -163,9 +164,9 @@ impl Nft {
         let sequence = self.sequence;
         self.sequence = sequence.wrapping_add(1);
         // The acknowledgement marks the end of a response that is not a dump.
-        let flags = if flags == 0 { ACK } else { flags };
+        let flags = if flags == 0 { NLM_F_ACK } else { flags };
         let mut bytes = Vec::new();
-        batch::message(&mut bytes, kind, flags, sequence, fill);
+        batch::write_nft_message(&mut bytes, kind, flags, sequence, fill);
         self.send(&bytes)?;
         let mut steady = true;
         loop {
@@ -174,10 +175,10 @@ impl Nft {
                 if message.sequence != sequence {
                     continue;
                 }
-                steady &= message.flags & INTERRUPTED == 0;
+                steady &= message.flags & NLM_F_DUMP_INTR == 0;
                 match message.kind {
-                    netlink::DONE => return Ok(steady),
-                    netlink::ERROR => return kernel_error(&message).map_or(Ok(steady), Err),
+                    netlink::NLMSG_DONE => return Ok(steady),
+                    netlink::NLMSG_ERROR => return kernel_error(&message).map_or(Ok(steady), Err),
                     _ => {
                         let body = message.content.get(NFGENMSG_BYTES..).unwrap_or(&[]);
                         take(AttributeReader::new(body));
@@ -206,14 +207,14 @@ impl Nft {
     }
 }
 
-/// The error in a message of the kind [`netlink::ERROR`]; `None` for an acknowledgement.
+/// The error in a message of the kind [`netlink::NLMSG_ERROR`]; `None` for an acknowledgement.
 fn kernel_error(message: &Message<'_>) -> Option<NftError> {
     let error = message.result().err()?;
     // The header of the failed message follows the error code.
-    let reason = (message.flags & HAS_ATTRIBUTES != 0)
+    let reason = (message.flags & NLM_F_ACK_TLVS != 0)
         .then(|| message.content.get(4 + HEADER_BYTES..))
         .flatten()
-        .and_then(|attributes| AttributeReader::new(attributes).text(1));
+        .and_then(|attributes| AttributeReader::new(attributes).get_string(1));
     Some(NftError::Refused {
         error,
         reason: reason.map_or_else(String::new, |reason| format!(" ({reason})")),

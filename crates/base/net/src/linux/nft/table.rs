@@ -7,11 +7,13 @@ use std::{
 
 use super::{
     batch::{Batch, kind},
-    expressions::{Expressions, META_FAMILY, META_PROTOCOL, NETWORK_HEADER, REGISTER},
-    socket::{Nft, NftError},
+    expressions::{
+        ExpressionWriter, FIRST_REGISTER, META_FAMILY, META_PROTOCOL, NFT_PAYLOAD_NETWORK_HEADER,
+    },
+    socket::{NftConnection, NftError},
 };
 use crate::linux::netlink::{
-    APPEND, CREATE, IPV4, IPV6,
+    AF_INET, AF_INET6, NLM_F_APPEND, NLM_F_CREATE,
     attributes::{AttributeReader, AttributeWriter},
     ip_bytes, read_ip,
 };
@@ -21,13 +23,14 @@ const TYPE_IPV4: u32 = 7;
 const TYPE_IPV6: u32 = 8;
 const TYPE_PROTOCOL: u32 = 12;
 const TYPE_PORT: u32 = 13;
-const TYPE_BITS: u32 = 6;
+const CONCAT_TYPE_SHIFT_BITS: u32 = 6;
 /// `NFT_SET_MAP`.
-const MAP: u32 = 0x8;
+const NFT_SET_MAP: u32 = 0x8;
 
 /// Data type and length of the keys or values of a set.
 pub type DataType = (u32, u32);
-pub const PROTOCOL_AND_PORT: DataType = (TYPE_PROTOCOL << TYPE_BITS | TYPE_PORT, 8);
+pub const PROTOCOL_AND_PORT_TYPE: DataType =
+    (TYPE_PROTOCOL << CONCAT_TYPE_SHIFT_BITS | TYPE_PORT, 8);
 
 /// Keys with their values, as they are in the kernel's registers. Elements of sets have no value.
 pub type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -36,7 +39,7 @@ pub type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
 pub type Rules = Vec<[Option<Vec<u8>>; 3]>;
 
 /// Writes the expressions of a rule.
-pub type RuleWriter<'a> = dyn Fn(&mut Expressions<'_, '_>) + 'a;
+pub type RuleWriter<'a> = dyn Fn(&mut ExpressionWriter<'_, '_>) + 'a;
 
 /// The name of one of the agent's tables, and the bind address that its rules match.
 #[derive(Debug, Clone)]
@@ -47,12 +50,16 @@ pub struct Ruleset {
 
 impl Ruleset {
     pub fn family(&self) -> u8 {
-        if self.bind.is_ipv4() { IPV4 } else { IPV6 }
+        if self.bind.is_ipv4() {
+            AF_INET
+        } else {
+            AF_INET6
+        }
     }
 
-    /// Returns the first register after an IP address stored at [`REGISTER`].
+    /// Returns the first register after an IP address stored at [`FIRST_REGISTER`].
     pub fn register_after_address(&self) -> u32 {
-        REGISTER + if self.bind.is_ipv4() { 1 } else { 4 }
+        FIRST_REGISTER + if self.bind.is_ipv4() { 1 } else { 4 }
     }
 
     /// Offset and length of the destination in the network header.
@@ -66,18 +73,18 @@ impl Ruleset {
     /// Data type of an address with its port.
     pub fn socket_address_type(&self) -> DataType {
         match self.bind {
-            IpAddr::V4(_) => (TYPE_IPV4 << TYPE_BITS | TYPE_PORT, 8),
-            IpAddr::V6(_) => (TYPE_IPV6 << TYPE_BITS | TYPE_PORT, 20),
+            IpAddr::V4(_) => (TYPE_IPV4 << CONCAT_TYPE_SHIFT_BITS | TYPE_PORT, 8),
+            IpAddr::V6(_) => (TYPE_IPV6 << CONCAT_TYPE_SHIFT_BITS | TYPE_PORT, 20),
         }
     }
 
     /// Continues a rule for packets of a transport protocol to the bind address.
-    pub fn match_bind_address(&self, protocol: u8, rule: &mut Expressions<'_, '_>) {
+    pub fn match_bind_address(&self, protocol: u8, rule: &mut ExpressionWriter<'_, '_>) {
         let (offset, length) = self.destination_field();
-        rule.meta(META_FAMILY).equals(&[self.family()]);
-        rule.payload(NETWORK_HEADER, offset, length)
+        rule.load_meta(META_FAMILY).equals(&[self.family()]);
+        rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
             .equals(&ip_bytes(self.bind));
-        rule.meta(META_PROTOCOL).equals(&[protocol]);
+        rule.load_meta(META_PROTOCOL).equals(&[protocol]);
     }
 
     /// Adds a base chain of the type `nat` or `filter`.
@@ -89,58 +96,69 @@ impl Ruleset {
         hook: u32,
         priority: i32,
     ) {
-        batch.add(kind::NEW_CHAIN, CREATE, |attributes| {
-            attributes.text(1, &self.table);
-            attributes.text(3, name);
-            attributes.nested(4, |attributes| {
-                attributes.number(1, hook);
-                attributes.bytes(2, &priority.to_be_bytes());
+        batch.add(kind::NFT_MSG_NEWCHAIN, NLM_F_CREATE, |attributes| {
+            attributes.put_string(1, &self.table);
+            attributes.put_string(3, name);
+            attributes.put_nested(4, |attributes| {
+                attributes.put_u32(1, hook);
+                attributes.put_bytes(2, &priority.to_be_bytes());
             });
-            attributes.text(7, chain_type);
+            attributes.put_string(7, chain_type);
         });
     }
 
     /// Adds a set, or with a `value` a map.
     pub fn add_set(&self, batch: &mut Batch, name: &str, key: DataType, value: Option<DataType>) {
-        batch.add(kind::NEW_SET, CREATE, |attributes| {
-            attributes.text(1, &self.table);
-            attributes.text(2, name);
-            attributes.number(4, key.0);
-            attributes.number(5, key.1);
-            attributes.number(10, 1);
+        batch.add(kind::NFT_MSG_NEWSET, NLM_F_CREATE, |attributes| {
+            attributes.put_string(1, &self.table);
+            attributes.put_string(2, name);
+            attributes.put_u32(4, key.0);
+            attributes.put_u32(5, key.1);
+            attributes.put_u32(10, 1);
             if let Some(value) = value {
-                attributes.number(3, MAP);
-                attributes.number(6, value.0);
-                attributes.number(7, value.1);
+                attributes.put_u32(3, NFT_SET_MAP);
+                attributes.put_u32(6, value.0);
+                attributes.put_u32(7, value.1);
             }
         });
     }
 
     pub fn add_rule(&self, batch: &mut Batch, chain: &str, comment: &str, fill: &RuleWriter<'_>) {
-        batch.add(kind::NEW_RULE, CREATE | APPEND, |attributes| {
-            attributes.text(1, &self.table);
-            attributes.text(2, chain);
-            attributes.nested(4, |attributes| fill(&mut Expressions(attributes)));
-            let length = u8::try_from(comment.len() + 1).unwrap_or_default();
-            let mut userdata = vec![0, length];
-            userdata.extend_from_slice(comment.as_bytes());
-            userdata.push(0);
-            attributes.bytes(7, &userdata);
-        });
+        batch.add(
+            kind::NFT_MSG_NEWRULE,
+            NLM_F_CREATE | NLM_F_APPEND,
+            |attributes| {
+                attributes.put_string(1, &self.table);
+                attributes.put_string(2, chain);
+                attributes.put_nested(4, |attributes| fill(&mut ExpressionWriter(attributes)));
+                let length = u8::try_from(comment.len() + 1).unwrap_or_default();
+                let mut userdata = vec![0, length];
+                userdata.extend_from_slice(comment.as_bytes());
+                userdata.push(0);
+                attributes.put_bytes(7, &userdata);
+            },
+        );
     }
 
     /// Adds or deletes the element of a set or map with this key.
-    pub fn element(&self, batch: &mut Batch, kind: u8, set: &str, key: &[u8], value: &[u8]) {
-        let is_new = kind == kind::NEW_ELEMENTS;
-        let flags = if is_new { CREATE } else { 0 };
+    pub fn write_element_change(
+        &self,
+        batch: &mut Batch,
+        kind: u8,
+        set: &str,
+        key: &[u8],
+        value: &[u8],
+    ) {
+        let is_new = kind == kind::NFT_MSG_NEWSETELEM;
+        let flags = if is_new { NLM_F_CREATE } else { 0 };
         batch.add(kind, flags, |attributes| {
-            attributes.text(1, &self.table);
-            attributes.text(2, set);
-            attributes.nested(3, |attributes| {
-                attributes.nested(1, |attributes| {
-                    attributes.nested(1, |attributes| attributes.bytes(1, key));
+            attributes.put_string(1, &self.table);
+            attributes.put_string(2, set);
+            attributes.put_nested(3, |attributes| {
+                attributes.put_nested(1, |attributes| {
+                    attributes.put_nested(1, |attributes| attributes.put_bytes(1, key));
                     if is_new && !value.is_empty() {
-                        attributes.nested(2, |attributes| attributes.bytes(1, value));
+                        attributes.put_nested(2, |attributes| attributes.put_bytes(1, value));
                     }
                 });
             });
@@ -150,9 +168,9 @@ impl Ruleset {
 
 /// Removes a table. Fails if there is none.
 pub fn remove_table(name: &str) -> Result<(), NftError> {
-    let mut nft = Nft::open()?;
-    let mut batch = nft.batch();
-    batch.add(kind::DELETE_TABLE, 0, |table| table.text(1, name));
+    let mut nft = NftConnection::open()?;
+    let mut batch = nft.new_batch();
+    batch.add(kind::NFT_MSG_DELTABLE, 0, |table| table.put_string(1, name));
     nft.commit(batch)
 }
 
@@ -162,8 +180,8 @@ fn port_key(port: u16) -> [u8; 4] {
     [high, low, 0, 0]
 }
 
-/// Key of the type [`PROTOCOL_AND_PORT`].
-pub fn protocol_and_port(protocol: u8, port: u16) -> Vec<u8> {
+/// Key of the type [`PROTOCOL_AND_PORT_TYPE`].
+pub fn protocol_and_port_key(protocol: u8, port: u16) -> Vec<u8> {
     [[protocol, 0, 0, 0], port_key(port)].concat()
 }
 
@@ -182,24 +200,36 @@ pub fn decode_socket_address(bytes: &[u8]) -> Option<SocketAddr> {
 }
 
 /// Reads the rules of a table.
-pub fn rules(nft: &mut Nft, table: &str) -> Result<Rules, NftError> {
-    let question = |attributes: &mut AttributeWriter<'_>| attributes.text(1, table);
-    nft.dump(kind::GET_RULE, question, |rules: &mut Rules, rule| {
-        rules.push([2, 3, 7].map(|number| rule.value(number).map(<[u8]>::to_vec)));
-    })
+pub fn read_rules(nft: &mut NftConnection, table: &str) -> Result<Rules, NftError> {
+    let question = |attributes: &mut AttributeWriter<'_>| attributes.put_string(1, table);
+    nft.dump(
+        kind::NFT_MSG_GETRULE,
+        question,
+        |rules: &mut Rules, rule| {
+            rules.push([2, 3, 7].map(|number| rule.get_bytes(number).map(<[u8]>::to_vec)));
+        },
+    )
 }
 
 /// Reads the elements of a set or map.
-pub fn elements(nft: &mut Nft, table: &str, set: &str) -> Result<Elements, NftError> {
+pub fn read_elements(
+    nft: &mut NftConnection,
+    table: &str,
+    set: &str,
+) -> Result<Elements, NftError> {
     let question = |attributes: &mut AttributeWriter<'_>| {
-        attributes.text(1, table);
-        attributes.text(2, set);
+        attributes.put_string(1, table);
+        attributes.put_string(2, set);
     };
-    nft.dump(kind::GET_ELEMENTS, question, |all: &mut Elements, list| {
-        for (_, element) in list.nested(3).into_iter().flatten() {
-            let element = AttributeReader::new(element);
-            let part = |number| Some(element.nested(number)?.value(1)?.to_vec());
-            all.extend(part(1).map(|key| (key, part(2).unwrap_or_default())));
-        }
-    })
+    nft.dump(
+        kind::NFT_MSG_GETSETELEM,
+        question,
+        |all: &mut Elements, list| {
+            for (_, element) in list.get_nested(3).into_iter().flatten() {
+                let element = AttributeReader::new(element);
+                let part = |number| Some(element.get_nested(number)?.get_bytes(1)?.to_vec());
+                all.extend(part(1).map(|key| (key, part(2).unwrap_or_default())));
+            }
+        },
+    )
 }

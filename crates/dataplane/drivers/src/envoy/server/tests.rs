@@ -150,7 +150,7 @@ async fn first_envoy_gets_the_resources_that_were_only_counted() {
     let endpoint = Channel::from_shared(format!("http://{}", plane.server.address));
     let channel = endpoint.unwrap().connect().await.unwrap();
     let mut client = Client::open(channel, "late").await.unwrap();
-    within_timeout("the news of the stream", plane.event()).await;
+    within_timeout("the news of the stream", plane.wait_for_event()).await;
     let clusters = client.next().await.resources;
     assert_eq!(clusters.len(), status.resources["cluster"]);
     assert_eq!(clusters[0].name, "web:80");

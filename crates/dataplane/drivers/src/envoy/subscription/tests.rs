@@ -2,7 +2,7 @@ use std::collections::VecDeque;
 
 use proptest::prelude::*;
 
-use super::{type_state::RETRY_FIRST, *};
+use super::{type_state::RETRY_BACKOFF_MIN, *};
 
 /// Simulated Envoy: applies responses, rejects configured resources, and checks the order.
 struct Client {
@@ -111,7 +111,7 @@ impl Client {
     }
 
     fn send(&mut self, kind: ResourceType, request: Request) {
-        self.subscription.request(kind, request, self.now);
+        self.subscription.handle_request(kind, request, self.now);
     }
 
     fn subscribe(&mut self, kind: ResourceType) {
@@ -358,7 +358,7 @@ fn rejected_resource_is_isolated_reported_once_and_retried() {
         assert_eq!(client.names(ResourceType::Listener).len(), 5);
         assert_eq!(client.refused_responses, refused);
         let deadline = client.subscription.deadline().unwrap();
-        assert_eq!(deadline - client.now, RETRY_FIRST);
+        assert_eq!(deadline - client.now, RETRY_BACKOFF_MIN);
         client.now = deadline;
         client.settle();
         assert_eq!(client.refused_responses, refused + 1);
@@ -545,7 +545,7 @@ fn listener_of_an_earlier_release_stays_until_its_inputs_change() {
             ..Request::default()
         };
         if before.ends_with("current") {
-            first.version.push_str(CURRENT_FORM_SUFFIX);
+            first.version.push_str(CURRENT_ENCODING_SUFFIX);
         }
         client.resources.apply(listener("a"));
         client.reconnect();

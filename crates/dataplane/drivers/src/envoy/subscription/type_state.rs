@@ -12,8 +12,8 @@ use sys::backoff::Backoff;
 
 /// Backoff before a rejected resource is sent again, because the reason may be gone, such as a port
 /// in use. It doubles from the first value up to the maximum.
-pub(super) const RETRY_FIRST: Duration = Duration::from_secs(30);
-const RETRY_MAX: Duration = Duration::from_secs(600);
+pub(super) const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// Maximum number of resources named in an error message that are retried one by one.
 const SINGLE_RETRIES_MAX: usize = 16;
 
@@ -90,23 +90,23 @@ impl TypeState {
         }
     }
 
-    pub(super) fn wants(&self, name: &str) -> bool {
+    pub(super) fn is_subscribed_to(&self, name: &str) -> bool {
         self.wildcard || self.names.contains(name)
     }
 
-    pub(super) fn holds(&self, name: &str) -> bool {
+    pub(super) fn client_has(&self, name: &str) -> bool {
         let client = self.client.get(name);
         client.is_some_and(|state| state.version().is_some())
     }
 
     /// Whether the client has the resource, or may have it after reading all sent responses.
-    pub(super) fn may_hold(&self, name: &str) -> bool {
-        self.holds(name) || self.uncertain.contains(name) || self.is_pending(name, true)
+    pub(super) fn client_may_have(&self, name: &str) -> bool {
+        self.client_has(name) || self.uncertain.contains(name) || self.is_pending(name, true)
     }
 
     /// Whether the client certainly has the resource, regardless of the responses that it has read.
-    pub(super) fn is_sure_to_hold(&self, name: &str) -> bool {
-        self.holds(name) && !self.is_pending(name, false)
+    pub(super) fn client_surely_has(&self, name: &str) -> bool {
+        self.client_has(name) && !self.is_pending(name, false)
     }
 
     fn is_pending(&self, name: &str, is_there: bool) -> bool {
@@ -258,7 +258,7 @@ impl TypeState {
             if self.rejected.remove(&name).is_some() {
                 freed.push(name.clone());
             }
-            if !self.wants(&name) {
+            if !self.is_subscribed_to(&name) {
                 continue;
             }
             match resource {
@@ -300,7 +300,7 @@ impl TypeState {
         }
         if let [(name, Some(resource))] = sets.as_slice() {
             let before = self.rejected.get(name);
-            let first = Backoff::new(RETRY_FIRST, RETRY_MAX);
+            let first = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
             let mut backoff = before.map_or(first, |before| before.backoff);
             let what = Rejection {
                 kind: self.kind,
@@ -327,7 +327,7 @@ impl TypeState {
         let (named, rest): (Vec<_>, Vec<_>) = names
             .iter()
             .cloned()
-            .partition(|name| mentions(message, name));
+            .partition(|name| mentions_resource(message, name));
         if !named.is_empty() && !rest.is_empty() {
             if named.len() <= SINGLE_RETRIES_MAX {
                 let singly = named.into_iter().map(|name| BTreeSet::from([name]));
@@ -352,7 +352,7 @@ impl TypeState {
         for (name, refused) in &mut self.rejected {
             if refused.retry_at <= now {
                 refused.is_retrying = true;
-                refused.retry_at = now + RETRY_MAX;
+                refused.retry_at = now + RETRY_BACKOFF_MAX;
                 self.retry_batches.push_back(BTreeSet::from([name.clone()]));
             }
         }
@@ -360,7 +360,7 @@ impl TypeState {
 }
 
 /// Whether an error message names a resource. This only affects the order of the retries.
-fn mentions(message: &str, name: &str) -> bool {
+fn mentions_resource(message: &str, name: &str) -> bool {
     message.match_indices(name).any(|(at, _)| {
         let before = message[..at].chars().next_back();
         before.is_none_or(|char| char.is_whitespace() || "'\"(,;".contains(char))
@@ -374,7 +374,7 @@ mod tests {
     #[test]
     fn error_message_names_a_resource_by_its_whole_name() {
         let message = "Error adding/updating listener(s) web:80: cannot bind '10.0.0.1:80'\n";
-        assert!(mentions(message, "web:80"));
-        assert!(!mentions(message, "b:80") && !mentions(message, "eb:80"));
+        assert!(mentions_resource(message, "web:80"));
+        assert!(!mentions_resource(message, "b:80") && !mentions_resource(message, "eb:80"));
     }
 }

@@ -11,10 +11,10 @@ use crate::haproxy::{error::HaproxyError, reconciliation::ReconcileScope, socket
 
 /// Maximum number of planning rounds per reconciliation. One round may free backend pools that the
 /// next one needs.
-const PLANS_PER_CHECK_MAX: usize = 4;
+const PLANNING_ROUNDS_MAX: usize = 4;
 /// Maximum number of changed pools that are read back one by one. With more, the whole state is
 /// read.
-const POOLS_READ_SINGLY_MAX: usize = 8;
+const PER_POOL_QUERIES_MAX: usize = 8;
 /// Maximum number of attempts to delete a server per check.
 const DELETIONS_PER_CHECK_MAX: usize = 500;
 
@@ -29,7 +29,7 @@ pub(super) async fn apply_plan(
 ) -> Result<Vec<u16>, HaproxyError> {
     let mut refusal = None;
     let mut touched = BTreeSet::new();
-    for _ in 0..PLANS_PER_CHECK_MAX {
+    for _ in 0..PLANNING_ROUNDS_MAX {
         if plan.changes.is_empty() {
             if scope == ReconcileScope::Change {
                 plan.cleanup
@@ -45,12 +45,12 @@ pub(super) async fn apply_plan(
             }
             touched.extend(command.pool());
         }
-        if touched.len() > POOLS_READ_SINGLY_MAX || refusal.is_some() {
+        if touched.len() > PER_POOL_QUERIES_MAX || refusal.is_some() {
             *observed = state::read(session).await?;
         } else {
-            state::read_part(session, observed, &touched).await?;
+            state::reread_pools(session, observed, &touched).await?;
         }
-        plan = plan::plan(observed, wanted);
+        plan = plan::plan_commands(observed, wanted);
     }
     let refusal = refusal.unwrap_or_else(|| "all changes, although it reported success".to_owned());
     Err(HaproxyError::CommandRejected(refusal))
@@ -63,7 +63,7 @@ async fn delete_idle_servers(
     observed: &mut ObservedState,
     cleaning: &[RuntimeCommand],
 ) -> Result<(), HaproxyError> {
-    let lost = std::sync::LazyLock::new(lost_peers);
+    let lost = std::sync::LazyLock::new(unresponsive_peers);
     for command in cleaning.iter().take(DELETIONS_PER_CHECK_MAX) {
         let response = session.send(&command.to_string()).await?;
         match (state::parse_outcome(command, &response), command) {
@@ -86,7 +86,7 @@ async fn delete_idle_servers(
     Ok(())
 }
 
-fn lost_peers() -> BTreeSet<std::net::SocketAddr> {
+fn unresponsive_peers() -> BTreeSet<std::net::SocketAddr> {
     #[cfg(target_os = "linux")]
     match proxy::tcp_acks::lost_peers() {
         Ok(peers) => return peers,

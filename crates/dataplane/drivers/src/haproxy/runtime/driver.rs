@@ -23,7 +23,7 @@ use super::{
     layout::{DESCRIPTION_PREFIX, Layout, LayoutSettings, STATISTICS_PORT},
     master::READY_POLL_INTERVAL,
     plan::{self, DesiredBackends, ObservedState, Pool},
-    published::{OpenPorts, needed_by_containers},
+    published::{OpenPorts, ports_needed_by_containers},
     start_files,
     state::{self, WorkerIdentity},
 };
@@ -41,7 +41,7 @@ use sys::backoff::Backoff;
 use sys::lock;
 
 /// How long a running HAProxy's admin socket may refuse connections before HAProxy is replaced.
-const UNREACHABLE_MAX: Duration = Duration::from_secs(1);
+const SOCKET_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after a reload during which the replaced worker may still answer at the socket.
 const WORKER_OVERLAP_MAX: Duration = Duration::from_secs(2);
 /// Minimum interval between planned reloads. It doubles with each failed reload, up to the maximum.
@@ -51,7 +51,7 @@ const RELOAD_BACKOFF_MAX: Duration = Duration::from_secs(64);
 const START_BACKOFF_MIN: Duration = Duration::from_millis(250);
 const START_BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// Maximum number of starts and reloads in one reconciliation.
-const PASSES_MAX: usize = 4;
+const RECONCILE_PASSES_MAX: usize = 4;
 
 /// Outcome of one reconciliation pass. `Continue` requests another pass, after a start or reload.
 type PassResult = Result<ControlFlow<()>, HaproxyError>;
@@ -113,13 +113,13 @@ impl RuntimeMode {
         if scope == ReconcileScope::Change {
             self.desired =
                 plan::to_desired_backends(&without_self_loops(&view.routes, haproxy.bind));
-            self.reserved = needed_by_containers(view);
+            self.reserved = ports_needed_by_containers(view);
             self.reserved.extend(&self.own_ports);
         }
         if self.lock.is_none() {
             self.lock = Some(start_files::lock(&haproxy.process.config.dir)?);
         }
-        for _ in 0..PASSES_MAX {
+        for _ in 0..RECONCILE_PASSES_MAX {
             let outcome = self.reconcile_once(haproxy, scope).await;
             let missing = match &outcome {
                 Ok(ControlFlow::Continue(())) => continue,
@@ -160,7 +160,8 @@ impl RuntimeMode {
                         pid = worker.pid,
                         "HAProxy runs with other settings, replacing it"
                     );
-                    let old = other.unwrap_or_else(|| Layout::assumed(&self.settings));
+                    let old =
+                        other.unwrap_or_else(|| Layout::with_all_configured_ports(&self.settings));
                     let next = self.compute_layout(haproxy, Some(&old)).await?;
                     let observed = (worker.pid, state::read(&mut session).await?);
                     return self.reload(haproxy, &old, next, observed).await;
@@ -173,7 +174,7 @@ impl RuntimeMode {
             Some((_, observed)) if scope == ReconcileScope::Change => observed,
             _ => state::read(&mut session).await?,
         };
-        let plan = plan::plan(&observed, &self.desired);
+        let plan = plan::plan_commands(&observed, &self.desired);
         self.is_stale |= !plan.changes.is_empty();
         if expects_no_change && let Some(first) = plan.changes.first() {
             let differences = plan.changes.len();
@@ -205,8 +206,8 @@ impl RuntimeMode {
             let mut session = match AdminSession::open(&process.config.admin_socket()).await {
                 Err(error) if error.is_not_listening() => {
                     let since = self.unreachable_since.get_or_insert_with(Instant::now);
-                    let runs = self.layout.is_some() && process.master().is_some();
-                    if runs && since.elapsed() < UNREACHABLE_MAX {
+                    let runs = self.layout.is_some() && process.master_pid().is_some();
+                    if runs && since.elapsed() < SOCKET_UNREACHABLE_TIMEOUT {
                         return Err(HaproxyError::Unreachable(error));
                     }
                     return Ok(None);
@@ -258,7 +259,7 @@ impl RuntimeMode {
         // routes.
         let switches_log = layout.is_silent == haproxy.has_syslog
             && (haproxy.has_syslog || worker.is_idle)
-            && self.reloads.pending().is_none();
+            && self.reloads.pending_deadline().is_none();
         if missing.is_empty() && unplaced.is_empty() && !occupies && !switches_log {
             return Ok(ControlFlow::Break(()));
         }
@@ -290,7 +291,7 @@ impl RuntimeMode {
         for backend in self.desired.values() {
             *needs.entry(backend.kind).or_default() += 1;
         }
-        let limits = ProcessLimits::for_master(haproxy.process.master());
+        let limits = ProcessLimits::for_master(haproxy.process.master_pid());
         let decide =
             move || Layout::compute(settings, old.as_ref(), &needed, &reserved, &needs, limits);
         let decided = sys::task::spawn_blocking(decide).await;
@@ -308,7 +309,7 @@ impl RuntimeMode {
         layout: Layout,
         (worker, observed): (u32, ObservedState),
     ) -> PassResult {
-        if let Some(due) = self.reloads.pending() {
+        if let Some(due) = self.reloads.pending_deadline() {
             return Err(HaproxyError::Deferred(due));
         }
         let process = &haproxy.process;
@@ -332,9 +333,9 @@ impl RuntimeMode {
     /// Starts HAProxy with all wanted services.
     async fn start(&mut self, haproxy: &mut HaproxyContext) -> PassResult {
         let process = &haproxy.process;
-        let is_running = process.master().is_some();
+        let is_running = process.master_pid().is_some();
         haproxy.status.is_running = Some(is_running);
-        match self.starts.pending() {
+        match self.starts.pending_deadline() {
             // Defer, so that the status keeps the error that caused the backoff.
             Some(due) if haproxy.status.trouble.is_some() => {
                 return Err(HaproxyError::Deferred(due));

@@ -30,7 +30,7 @@ use crate::haproxy::{
 pub(super) const STATISTICS_PORT: u16 = 3212;
 /// Version of the configuration format. A new version makes the agent replace a running
 /// configuration.
-const FORMAT_VERSION: u32 = 3;
+const CONFIG_FORMAT_VERSION: u32 = 3;
 /// The `maxconn` to use if the descriptor limit certainly allows it.
 const CONNECTIONS_MAX: u64 = 16_384;
 
@@ -49,7 +49,7 @@ pub(super) struct LayoutSettings {
 impl LayoutSettings {
     pub(super) fn new(config: &HaproxyConfig, bind: IpAddr) -> Self {
         Self {
-            format: FORMAT_VERSION,
+            format: CONFIG_FORMAT_VERSION,
             bind,
             ports: config.ports.clone(),
             http: config.pools.http,
@@ -71,7 +71,7 @@ pub(super) struct Layout {
     pub(super) tcp: u16,
     /// Whether the port of the statistics page is available to HAProxy.
     pub(super) has_statistics: bool,
-    /// Maximum number of concurrent connections, or `CONNECTIONS_AUTOMATIC`.
+    /// Maximum number of concurrent connections, or `MAXCONN_AUTOMATIC`.
     pub(super) connections: u64,
     /// Number of threads; `None` lets HAProxy choose.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -146,7 +146,7 @@ impl Layout {
         Ok(Self {
             http: pools(PoolKind::Http, settings.http, old.map(|old| old.http)),
             tcp: pools(PoolKind::Tcp, settings.tcp, old.map(|old| old.tcp)),
-            open: ranges(&open),
+            open: to_port_ranges(&open),
             has_statistics,
             connections,
             threads,
@@ -157,7 +157,7 @@ impl Layout {
 
     /// Returns the assumed layout of a HAProxy that an agent started with unknown settings: all
     /// configured ports and pools, so that none counts as taken by another program.
-    pub(super) fn assumed(settings: &LayoutSettings) -> Self {
+    pub(super) fn with_all_configured_ports(settings: &LayoutSettings) -> Self {
         Self {
             open: settings.ports.clone(),
             http: settings.http,
@@ -201,7 +201,7 @@ pub(crate) fn probe_bind(address: SocketAddr) -> io::Result<()> {
     socket.bind(&address.into())
 }
 
-fn ranges(ports: &BTreeSet<u16>) -> Vec<RangeInclusive<u16>> {
+fn to_port_ranges(ports: &BTreeSet<u16>) -> Vec<RangeInclusive<u16>> {
     let mut ranges: Vec<RangeInclusive<u16>> = Vec::new();
     for port in ports {
         match ranges.last_mut() {
@@ -219,12 +219,12 @@ pub(super) mod tests {
     use std::net::{Ipv4Addr, TcpListener};
 
     use super::*;
-    use crate::haproxy::capacity::CONNECTIONS_AUTOMATIC;
+    use crate::haproxy::capacity::MAXCONN_AUTOMATIC;
     use proxy::test_data::assert_contains;
 
     pub(in super::super) fn settings(ports: &[RangeInclusive<u16>]) -> LayoutSettings {
         LayoutSettings {
-            format: FORMAT_VERSION,
+            format: CONFIG_FORMAT_VERSION,
             bind: Ipv4Addr::new(127, 77, 0, 1).into(),
             ports: ports.to_vec(),
             http: 2,
@@ -306,7 +306,7 @@ pub(super) mod tests {
     fn few_descriptors_are_shared_between_ports_and_connections() {
         let layout = decide(FREE, None, &[24_020], 1, 8).unwrap();
         assert_eq!(layout.open, [24_000..=24_002, 24_020..=24_020]);
-        assert_eq!(layout.connections, CONNECTIONS_AUTOMATIC);
+        assert_eq!(layout.connections, MAXCONN_AUTOMATIC);
     }
 
     #[test]

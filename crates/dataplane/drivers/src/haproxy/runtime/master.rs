@@ -21,11 +21,11 @@ pub(super) const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// at the end of its startup.
 const STARTUP_GRACE: Duration = Duration::from_millis(500);
 /// Oldest version that can add servers over its socket.
-const VERSION_MIN: (u32, u32) = (2, 6);
+const HAPROXY_VERSION_MIN: (u32, u32) = (2, 6);
 const MASTER_SOCKET: &str = "master.sock";
 
 impl HaproxyProcess {
-    pub(super) fn master(&self) -> Option<Pid> {
+    pub(super) fn master_pid(&self) -> Option<Pid> {
         self.pids().first().copied()
     }
 
@@ -46,7 +46,7 @@ impl HaproxyProcess {
     ) -> Result<(), HaproxyError> {
         // Look up the master first: it re-executes itself, and briefly has neither a pid file nor a
         // command line.
-        let master = self.master();
+        let master = self.master_pid();
         let replaced = UnsignallableWorkers::find(master.as_slice());
         self.reload().await?;
         self.wait_for_worker(layout, master, Some(old)).await?;
@@ -57,7 +57,7 @@ impl HaproxyProcess {
     /// Checks that this version can add servers at run time.
     pub(super) async fn check_version(&self) -> Result<(), HaproxyError> {
         match self.version().await {
-            Some((number, version)) if number < VERSION_MIN => Err(
+            Some((number, version)) if number < HAPROXY_VERSION_MIN => Err(
                 HaproxyError::UnsupportedVersion(self.config.binary.clone(), version),
             ),
             _ => Ok(()),
@@ -67,7 +67,7 @@ impl HaproxyProcess {
     /// Asks the master to reload. Since HAProxy 2.7, it responds once the new worker runs or has
     /// failed; older versions close the connection at once.
     async fn reload(&self) -> Result<(), HaproxyError> {
-        self.verify(&self.config.config_file).await?;
+        self.verify_config(&self.config.config_file).await?;
         let socket = self.config.dir.join(MASTER_SOCKET);
         let deadline = Instant::now() + START_TIMEOUT;
         let response = loop {
@@ -236,11 +236,11 @@ mod tests {
     #[test]
     fn pid_of_another_program_is_not_the_master() {
         let (process, _dir) = process("");
-        assert_eq!(process.master(), None);
+        assert_eq!(process.master_pid(), None);
         let own = std::process::id().to_string();
         for text in ["", "0", "-1", "x", "99999999", own.as_str()] {
             std::fs::write(&process.config.pid_file, text).unwrap();
-            assert_eq!(process.master(), None, "{text}");
+            assert_eq!(process.master_pid(), None, "{text}");
         }
     }
 }

@@ -29,7 +29,7 @@ mod state;
 
 pub(super) use self::{
     driver::RuntimeMode,
-    published::needed_by_containers,
+    published::ports_needed_by_containers,
     state::{ports_of_pools, read_identity},
 };
 #[cfg(target_os = "linux")]

@@ -20,7 +20,7 @@ use super::super::template::sanitize_name;
 use routes::{Endpoint, Route, Routes};
 
 /// Map from ServicePort to pool. HAProxy names it by its path relative to the working directory.
-pub(super) const PORT_MAP: &str = "current/ports.map";
+pub(super) const PORT_MAP_PATH: &str = "current/ports.map";
 /// Maximum length of a server name, in bytes, without the number that makes it unique.
 const NAME_BYTES_MAX: usize = 120;
 
@@ -57,13 +57,13 @@ impl Pool {
     /// Returns all pools of a HAProxy with this many of each kind.
     pub(super) fn all(http: u16, tcp: u16) -> impl Iterator<Item = Self> {
         let of = |kind, count| (0..count).map(move |number| Self { kind, number });
-        let http = of(PoolKind::Http, http).flat_map(Self::with_grpc);
+        let http = of(PoolKind::Http, http).flat_map(Self::with_grpc_counterpart);
         http.chain(of(PoolKind::Tcp, tcp))
     }
 
     /// Returns this pool and, for an HTTP pool, its gRPC counterpart. Both hold the servers of the
     /// same ServicePort.
-    pub(super) fn with_grpc(self) -> impl Iterator<Item = Self> {
+    pub(super) fn with_grpc_counterpart(self) -> impl Iterator<Item = Self> {
         let grpc = (self.kind == PoolKind::Http).then_some(Self {
             kind: PoolKind::Grpc,
             ..self
@@ -251,10 +251,12 @@ impl fmt::Display for RuntimeCommand {
             Self::SetWeight(pool, name, weight) => {
                 write!(f, "set weight {pool}/{name} {weight}")
             }
-            Self::AddPort(port, pool) => write!(f, "add map {PORT_MAP} {port} {pool}"),
-            Self::SetPort(port, pool) => write!(f, "set map {PORT_MAP} {port} {pool}"),
-            Self::DeletePort(port) => write!(f, "del map {PORT_MAP} {port}"),
-            Self::DeleteInvalidEntry(reference) => write!(f, "del map {PORT_MAP} #{reference}"),
+            Self::AddPort(port, pool) => write!(f, "add map {PORT_MAP_PATH} {port} {pool}"),
+            Self::SetPort(port, pool) => write!(f, "set map {PORT_MAP_PATH} {port} {pool}"),
+            Self::DeletePort(port) => write!(f, "del map {PORT_MAP_PATH} {port}"),
+            Self::DeleteInvalidEntry(reference) => {
+                write!(f, "del map {PORT_MAP_PATH} #{reference}")
+            }
             Self::Disable(pool, name) => write!(f, "set server {pool}/{name} state maint"),
             Self::DeleteServer(pool, name) => write!(f, "del server {pool}/{name}"),
         }
@@ -277,7 +279,7 @@ pub(super) struct Plan {
 ///
 /// New servers are added before a port leads to them, and a port's entry is removed before its last
 /// server. A ServicePort keeps its pool, even if all its endpoints change.
-pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
+pub(super) fn plan_commands(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
     let mut plan = Plan::default();
     let placed = assign_pools(observed, wanted, &mut plan.unplaced);
     let (mut adding, mut mapping, mut removing) = (Vec::new(), Vec::new(), Vec::new());
@@ -305,7 +307,7 @@ pub(super) fn plan(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
 
     let placed = placed.iter();
     let owners: HashMap<Pool, u16> = placed
-        .flat_map(|(port, pool)| pool.with_grpc().map(|pool| (pool, *port)))
+        .flat_map(|(port, pool)| pool.with_grpc_counterpart().map(|pool| (pool, *port)))
         .collect();
     let nothing = BTreeSet::new();
     for (pool, servers) in &observed.pools {
@@ -495,7 +497,7 @@ pub(super) fn expected_state(
     }
     // The first plan may free pools for the second, and the third only deletes servers.
     for _ in 0..3 {
-        let plan = plan(&start, wanted);
+        let plan = plan_commands(&start, wanted);
         for command in plan.changes.iter().chain(&plan.cleanup) {
             start.apply(command);
         }

@@ -29,14 +29,14 @@ impl OpenPorts {
     /// port. The container starts within milliseconds, so this cannot wait for a reload, or for the
     /// reconciliation loop, which may be busy reloading.
     #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
-    pub(in crate::haproxy) async fn release(
+    pub(in crate::haproxy) async fn release_to_containers(
         self,
         bind: IpAddr,
         mut views_rx: watch::Receiver<Arc<View>>,
     ) {
         let mut before = BTreeSet::new();
         loop {
-            let needed = needed_by_containers(&views_rx.borrow_and_update());
+            let needed = ports_needed_by_containers(&views_rx.borrow_and_update());
             for port in needed.difference(&before) {
                 let is_open = lock(&self.open).iter().any(|range| range.contains(port));
                 if is_open && lock(&self.closed).insert(*port) {
@@ -54,10 +54,10 @@ impl OpenPorts {
 
 /// Returns the ports at which HAProxy must not listen, because a container on this host publishes
 /// them or may be about to. A port with a route is kept until the container is known to publish it.
-pub(in crate::haproxy) fn needed_by_containers(view: &View) -> BTreeSet<u16> {
+pub(in crate::haproxy) fn ports_needed_by_containers(view: &View) -> BTreeSet<u16> {
     let published = view.host.published.iter();
     let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);
-    let expected = view.host.expected.iter();
+    let expected = view.host.pending_service_ports.iter();
     let expected = expected.filter(|port| !view.routes.by_port.contains_key(port));
     published
         .map(|(_, port)| *port)
@@ -81,7 +81,8 @@ mod tests {
         host.published.insert((Protocol::Tcp, address.port()));
         let (_views_tx, views_rx) = watch::channel(Arc::new(view));
         let ports = OpenPorts::default();
-        let mut release = std::pin::pin!(ports.clone().release(address.ip(), views_rx));
+        let mut release =
+            std::pin::pin!(ports.clone().release_to_containers(address.ip(), views_rx));
         assert_eq!(release.as_mut().now_or_never(), None);
         assert!(lock(&ports.closed).is_empty());
         lock(&ports.open).push(address.port()..=address.port());

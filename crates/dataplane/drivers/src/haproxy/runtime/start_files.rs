@@ -18,20 +18,20 @@ use std::{
 
 use super::{
     layout::{Layout, STATISTICS_PORT},
-    plan::{ObservedState, PORT_MAP, PoolKind, ServerState},
+    plan::{ObservedState, PORT_MAP_PATH, PoolKind, ServerState},
 };
 use crate::haproxy::error::HaproxyError;
 
 /// Symbolic link to the current directory.
-const CURRENT: &str = "current";
-const GENERATIONS: [&str; 2] = ["boot-a", "boot-b"];
-const CONFIG: &str = "haproxy.cfg";
+const CURRENT_SYMLINK: &str = "current";
+const GENERATION_DIRS: [&str; 2] = ["boot-a", "boot-b"];
+const CONFIG_FILE: &str = "haproxy.cfg";
 const MAP_FILE: &str = "ports.map";
 pub(crate) const LOCK_FILE: &str = "lock";
-const LAYOUT: &str = "layout.json";
+const LAYOUT_FILE: &str = "layout.json";
 /// HAProxy condition that matches gRPC requests. It excludes gRPC-Web, which has another content
 /// type and whose servers mostly support only HTTP/1.1.
-const IS_GRPC: &str = "req.fhdr(content-type) -m reg ^application/grpc([+;]|$)";
+const GRPC_ACL_CONDITION: &str = "req.fhdr(content-type) -m reg ^application/grpc([+;]|$)";
 
 /// Adds the path to an error.
 fn file_error(path: &Path) -> impl FnOnce(io::Error) -> HaproxyError {
@@ -66,16 +66,16 @@ pub(super) fn write(
     layout: &Layout,
     state: &ObservedState,
 ) -> Result<(), HaproxyError> {
-    let link = dir.join(CURRENT);
+    let link = dir.join(CURRENT_SYMLINK);
     let now = fs::read_link(&link).unwrap_or_default();
-    let next = GENERATIONS[usize::from(now == Path::new(GENERATIONS[0]))];
+    let next = GENERATION_DIRS[usize::from(now == Path::new(GENERATION_DIRS[0]))];
     let into = dir.join(next);
     create_directory(&into)?;
     let json = serde_json::to_string(layout).map_err(io::Error::from);
     for (name, text) in [
-        (CONFIG, render_config(layout, state)),
+        (CONFIG_FILE, render_config(layout, state)),
         (MAP_FILE, render_map(state)),
-        (LAYOUT, json.map_err(file_error(&into))?),
+        (LAYOUT_FILE, json.map_err(file_error(&into))?),
     ] {
         let path = into.join(name);
         fs::write(&path, text).map_err(file_error(&path))?;
@@ -95,18 +95,18 @@ pub(super) fn write(
 
 /// Returns the layout of the current files; `None` if it is missing or invalid.
 pub(super) fn read_layout(dir: &Path) -> Option<Layout> {
-    layout_in(&dir.join(CURRENT))
+    read_layout_in(&dir.join(CURRENT_SYMLINK))
 }
 
-fn layout_in(generation: &Path) -> Option<Layout> {
-    serde_json::from_slice(&fs::read(generation.join(LAYOUT)).ok()?).ok()
+fn read_layout_in(generation: &Path) -> Option<Layout> {
+    serde_json::from_slice(&fs::read(generation.join(LAYOUT_FILE)).ok()?).ok()
 }
 
 /// Returns the layout with this description. After a reload that succeeded too late, HAProxy runs
 /// the files of the other generation.
 pub(super) fn find_layout(dir: &Path, description: &str) -> Option<Layout> {
-    let generations = [CURRENT].into_iter().chain(GENERATIONS);
-    let mut layouts = generations.filter_map(|generation| layout_in(&dir.join(generation)));
+    let generations = [CURRENT_SYMLINK].into_iter().chain(GENERATION_DIRS);
+    let mut layouts = generations.filter_map(|generation| read_layout_in(&dir.join(generation)));
     layouts.find(|layout| layout.description() == description)
 }
 
@@ -189,10 +189,10 @@ fn render_frontend(layout: &Layout) -> String {
     text + &format!(
         "    log global\n    option dontlognull\n    option clitcpka\n    timeout client 24h\n    \
          timeout http-request 1m\n    timeout http-keep-alive 1m\n    \
-         tcp-request connection reject unless {{ dst_port,map({PORT_MAP}) -m found }}\n    \
-         tcp-request content switch-mode http if {{ dst_port,map({PORT_MAP}) -m beg h }}\n    \
-         use_backend %[dst_port,map({PORT_MAP}),regsub(^h,g)] if {{ {IS_GRPC} }}\n    \
-         use_backend %[dst_port,map({PORT_MAP})]\n"
+         tcp-request connection reject unless {{ dst_port,map({PORT_MAP_PATH}) -m found }}\n    \
+         tcp-request content switch-mode http if {{ dst_port,map({PORT_MAP_PATH}) -m beg h }}\n    \
+         use_backend %[dst_port,map({PORT_MAP_PATH}),regsub(^h,g)] if {{ {GRPC_ACL_CONDITION} }}\n    \
+         use_backend %[dst_port,map({PORT_MAP_PATH})]\n"
     )
 }
 
@@ -283,7 +283,7 @@ mod tests {
         assert_eq!(read_layout(dir.path()), None);
         let mut layout = layout();
         write(dir.path(), &layout, &ObservedState::default()).unwrap();
-        let before = fs::read_link(dir.path().join(CURRENT)).unwrap();
+        let before = fs::read_link(dir.path().join(CURRENT_SYMLINK)).unwrap();
         let first = layout.clone();
         layout.tcp = 9;
         write(dir.path(), &layout, &state()).unwrap();
@@ -295,7 +295,7 @@ mod tests {
         assert_eq!(find_layout(dir.path(), "sidecar-runtime-0"), None);
         // The previous files stay complete: HAProxy may still be reading them.
         let old = dir.path().join(before);
-        let config = fs::read_to_string(old.join(CONFIG)).unwrap();
+        let config = fs::read_to_string(old.join(CONFIG_FILE)).unwrap();
         assert!(config.contains("frontend sidecar"));
         assert_eq!(fs::read_to_string(old.join(MAP_FILE)).unwrap(), "");
     }

@@ -7,11 +7,13 @@ use std::{
     time::Duration,
 };
 
-use super::plan::{ObservedServer, ObservedState, PORT_MAP, Pool, RuntimeCommand, ServerState};
+use super::plan::{
+    ObservedServer, ObservedState, PORT_MAP_PATH, Pool, RuntimeCommand, ServerState,
+};
 use crate::haproxy::socket::{AdminSession, SocketError};
 
 /// The bit of `srv_admin_state` for maintenance by command.
-const FORCED_MAINTENANCE: u8 = 0x01;
+const FORCED_MAINTENANCE_FLAG: u8 = 0x01;
 
 /// Identity of a HAProxy process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,7 +86,7 @@ pub(super) async fn read(session: &mut AdminSession) -> Result<ObservedState, So
 
 /// Rereads HAProxy's port map and the servers of these backend pools. The rest of `observed` stays
 /// unchanged.
-pub(super) async fn read_part(
+pub(super) async fn reread_pools(
     session: &mut AdminSession,
     observed: &mut ObservedState,
     pools: &BTreeSet<Pool>,
@@ -109,7 +111,7 @@ pub(in crate::haproxy) async fn ports_of_pools(
     let ports = observed.ports.into_iter();
     let pools = ports.flat_map(|(port, names)| {
         let pools = names.into_iter().filter_map(|name| name.parse().ok());
-        let pools = pools.flat_map(Pool::with_grpc);
+        let pools = pools.flat_map(Pool::with_grpc_counterpart);
         pools.map(move |pool| (pool.to_string(), port))
     });
     Ok(pools.collect())
@@ -119,7 +121,7 @@ async fn read_map(
     session: &mut AdminSession,
     observed: &mut ObservedState,
 ) -> Result<(), SocketError> {
-    let response = session.send(&format!("show map {PORT_MAP}")).await?;
+    let response = session.send(&format!("show map {PORT_MAP_PATH}")).await?;
     parse_map(&response, observed)
 }
 
@@ -196,7 +198,7 @@ fn parse_servers(response: &str, observed: &mut ObservedState) -> Result<(), Soc
             .map(|(ip, port)| SocketAddr::new(ip, port));
         let state = match admin {
             0 => ServerState::Ready,
-            _ if admin & FORCED_MAINTENANCE != 0 => ServerState::Maintenance,
+            _ if admin & FORCED_MAINTENANCE_FLAG != 0 => ServerState::Maintenance,
             _ => ServerState::Other,
         };
         servers.insert(
@@ -234,17 +236,17 @@ pub(super) fn parse_outcome(command: &RuntimeCommand, response: &str) -> Command
         RuntimeCommand::DeleteServer(..) if response.contains("still has connections") => {
             CommandOutcome::Busy
         }
-        _ => CommandOutcome::Rejected(excerpt(response)),
+        _ => CommandOutcome::Rejected(response_excerpt(response)),
     }
 }
 
 fn unexpected_response(command: &str, response: &str) -> SocketError {
-    SocketError::UnexpectedResponse(command.to_owned(), excerpt(response))
+    SocketError::UnexpectedResponse(command.to_owned(), response_excerpt(response))
 }
 
 /// Beginning of a response, enough to identify it: HAProxy lists all its commands after an unknown
 /// one.
-fn excerpt(response: &str) -> String {
+fn response_excerpt(response: &str) -> String {
     let line = response.lines().next().unwrap_or_default();
     line.chars().take(120).collect()
 }

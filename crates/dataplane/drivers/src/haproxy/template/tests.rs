@@ -137,14 +137,14 @@ fn weights_are_those_of_the_routes() {
 fn builtin_template_fits_the_limits_of_the_process() {
     let mut settings = settings();
     (settings.capacity.connections, settings.capacity.threads) = (1800, Some(64));
-    let text = render("t", BUILT_IN, &catalog([]), &settings, now()).unwrap();
+    let text = render("t", BUILT_IN_TEMPLATE, &catalog([]), &settings, now()).unwrap();
     assert_contains(&text, "    maxconn 1800\n    nbthread 64\n");
     assert!(!text.contains("4096"), "{text}");
 }
 
 #[test]
 fn builtin_template_binds_only_the_statistics_port() {
-    let text = text(BUILT_IN, &catalog([]));
+    let text = text(BUILT_IN_TEMPLATE, &catalog([]));
     let binds = text.lines().filter(|line| line.contains("bind "));
     assert_eq!(Vec::from_iter(binds), ["    bind 0.0.0.0:3212"], "{text}");
 }
@@ -154,7 +154,7 @@ fn builtin_template_has_keepalive_times_if_supported() {
     for has_keepalive_times in [false, true] {
         let mut settings = settings();
         settings.has_keepalive_times = has_keepalive_times;
-        let text = render("t", BUILT_IN, &catalog([]), &settings, now()).unwrap();
+        let text = render("t", BUILT_IN_TEMPLATE, &catalog([]), &settings, now()).unwrap();
         let has_times = text.contains("    srvtcpka-idle 10s\n");
         assert_eq!(has_times, has_keepalive_times);
     }
@@ -244,7 +244,7 @@ fn builtin_template_has_the_proxies_of_go_sidecar() {
         service("node-a", "a1b2c3d4e5f6", "Team/web", &[(10100, 32790)]),
         service("node-b", "b1b2c3d4e5f6", "Team/web", &[(10100, 31000)]),
     ]);
-    let text = text(BUILT_IN, &catalog);
+    let text = text(BUILT_IN_TEMPLATE, &catalog);
     let proxy = "\
 listen -eam-web-10100
     mode http
@@ -277,7 +277,7 @@ fn vacant_port_answers_503_and_its_service_is_not_listed() {
     let catalog = catalog([ill("Web", "http", 10100), ill("db", "tcp", 10101)]);
     let source = "{{ len .Services }} {{ vacantPorts }}";
     assert_eq!(text(source, &catalog), "0 map[10100:Web]");
-    let text = text(BUILT_IN, &catalog);
+    let text = text(BUILT_IN_TEMPLATE, &catalog);
     let proxy = "
 frontend -eb-10100
     mode http
@@ -294,6 +294,6 @@ fn order_of_arrival_changes_nothing() {
     let of_host =
         |host| [("x", 1), ("y", 2)].map(|(name, port)| service(host, name, name, &[(port, port)]));
     let services = ["c", "a", "b"].map(of_host).concat();
-    let reversed = text(BUILT_IN, &catalog(services.iter().rev().cloned()));
-    assert_eq!(text(BUILT_IN, &catalog(services)), reversed);
+    let reversed = text(BUILT_IN_TEMPLATE, &catalog(services.iter().rev().cloned()));
+    assert_eq!(text(BUILT_IN_TEMPLATE, &catalog(services)), reversed);
 }

@@ -29,7 +29,7 @@ fn after_removal(ports: &[u16], snapshot: &Snapshot) -> RemovedEndpoints {
 
 /// Ports of the lingering and of the dead endpoints.
 fn ports(removed: &RemovedEndpoints) -> (Vec<u16>, Vec<u16>) {
-    let lingering = removed.lingering().map(|address| address.port());
+    let lingering = removed.lingering_addresses().map(|address| address.port());
     let dead = removed.dead.keys().map(|(_, address)| address.port());
     (lingering.collect(), dead.collect())
 }
@@ -99,7 +99,7 @@ fn local_endpoint_behind_nat_lingers_while_its_instance_drains() {
     });
     let current = snapshot(&[(1, Status::Draining)]);
     let endpoints = [1, 2].map(|port| (endpoint(port).0, (local, port).into()));
-    removed.adopt(endpoints.into(), &current, Instant::now());
+    removed.adopt_from_previous_agent(endpoints.into(), &current, Instant::now());
     removed.record_local_addresses(&LocalHost::default());
     removed.recheck(&current, &BTreeSet::new(), Instant::now());
     assert_eq!(ports(&removed), (vec![1], vec![2]));
@@ -109,6 +109,6 @@ fn local_endpoint_behind_nat_lingers_while_its_instance_drains() {
 fn adopted_endpoints_are_compared_with_the_current_snapshot() {
     let mut removed = RemovedEndpoints::default();
     let current = snapshot(&[(1, Status::Alive), (2, Status::Draining)]);
-    removed.adopt([1, 2, 3].map(endpoint).into(), &current, Instant::now());
+    removed.adopt_from_previous_agent([1, 2, 3].map(endpoint).into(), &current, Instant::now());
     assert_eq!(ports(&removed), (vec![1, 2], vec![3]));
 }

@@ -6,12 +6,12 @@
 
 use std::{fmt::Write as _, net::IpAddr};
 
-use catalog::Sticky;
+use catalog::StickyMode;
 use memchr::memchr_iter;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Length of a token in the proxy's cookie, in hexadecimal digits.
-const TOKEN_DIGITS: usize = 16;
+const COOKIE_TOKEN_HEX_DIGITS: usize = 16;
 
 /// The instance that a client should be sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(in crate::builtin) enum Affinity {
 /// Sticky-session settings of one route, from the label `Sticky`.
 #[derive(Debug)]
 pub(in crate::builtin) struct Stickiness {
-    kind: Sticky,
+    kind: StickyMode,
     /// Name of the proxy's cookie. Each service has its own, since cookies do not tell ports apart.
     cookie: String,
 }
@@ -39,7 +39,9 @@ pub(in crate::builtin) trait RequestFields {
 /// The head of an HTTP/1.1 request as this proxy has written it. The body may follow.
 impl RequestFields for [u8] {
     fn values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
-        let lines = split(self, b'\n').skip(1).take_while(|line| line.len() > 1);
+        let lines = split_bytes(self, b'\n')
+            .skip(1)
+            .take_while(|line| line.len() > 1);
         lines.filter_map(move |line| {
             Some(
                 line.strip_prefix(name.as_bytes())?
@@ -57,13 +59,14 @@ impl RequestFields for hyper::HeaderMap {
 }
 
 impl Stickiness {
-    pub(in crate::builtin) fn new(kind: Sticky, service: &str) -> Self {
+    pub(in crate::builtin) fn new(kind: StickyMode, service: &str) -> Self {
         let cookie = format!("sidecar-{:08x}", xxh3_64(service.as_bytes()) >> 32);
         Self { kind, cookie }
     }
 
     pub(in crate::builtin) fn connection_affinity(&self, client: IpAddr) -> Option<Affinity> {
-        (self.kind == Sticky::Client).then(|| Affinity::Key(xxh3_64(client.to_string().as_bytes())))
+        (self.kind == StickyMode::Client)
+            .then(|| Affinity::Key(xxh3_64(client.to_string().as_bytes())))
     }
 
     /// Returns the affinity of a request; `None` if it lacks the cookie or header, so that any
@@ -73,15 +76,15 @@ impl Stickiness {
         fields: &(impl RequestFields + ?Sized),
     ) -> Option<Affinity> {
         let key = match &self.kind {
-            Sticky::OwnCookie => {
-                let token = str::from_utf8(cookie(fields, &self.cookie)?).ok()?;
+            StickyMode::OwnCookie => {
+                let token = str::from_utf8(find_cookie(fields, &self.cookie)?).ok()?;
                 return u64::from_str_radix(token, 16).ok().map(Affinity::Instance);
             }
-            Sticky::Cookie(name) => cookie(fields, name)?,
-            Sticky::Header(name) => fields.values(name).next()?,
+            StickyMode::Cookie(name) => find_cookie(fields, name)?,
+            StickyMode::Header(name) => fields.values(name).next()?,
             // This proxy has appended its direct client to X-Forwarded-For. Use the first entry:
             // behind a reverse proxy, that is the end user.
-            Sticky::Client => without_port(
+            StickyMode::Client => without_port(
                 fields
                     .values("x-forwarded-for")
                     .next()?
@@ -99,30 +102,35 @@ impl Stickiness {
         &self,
         fields: &(impl RequestFields + ?Sized),
     ) -> Option<&'static str> {
-        (self.kind == Sticky::OwnCookie).then(|| match fields.values("x-forwarded-proto").next() {
-            // The client uses TLS (at a reverse proxy), so `Secure; SameSite=None` is possible. It
-            // keeps cross-site requests sticky too.
-            Some(b"https" | b"wss") => "; Path=/; HttpOnly; Secure; SameSite=None",
-            _ => "; Path=/; HttpOnly",
+        (self.kind == StickyMode::OwnCookie).then(|| {
+            match fields.values("x-forwarded-proto").next() {
+                // The client uses TLS (at a reverse proxy), so `Secure; SameSite=None` is possible.
+                // It keeps cross-site requests sticky too.
+                Some(b"https" | b"wss") => "; Path=/; HttpOnly; Secure; SameSite=None",
+                _ => "; Path=/; HttpOnly",
+            }
         })
     }
 
     /// Returns the value of `Set-Cookie` for the instance with this token.
-    pub(in crate::builtin) fn cookie_for(&self, token: u64, attributes: &str) -> String {
+    pub(in crate::builtin) fn set_cookie_value(&self, token: u64, attributes: &str) -> String {
         // Preallocated, since `format!` would grow the string several times.
-        let mut cookie =
-            String::with_capacity(self.cookie.len() + "=".len() + TOKEN_DIGITS + attributes.len());
+        let mut cookie = String::with_capacity(
+            self.cookie.len() + "=".len() + COOKIE_TOKEN_HEX_DIGITS + attributes.len(),
+        );
         let _ = write!(
             cookie,
-            "{}={token:0TOKEN_DIGITS$x}{attributes}",
+            "{}={token:0COOKIE_TOKEN_HEX_DIGITS$x}{attributes}",
             self.cookie
         );
         cookie
     }
 }
 
-fn cookie<'a>(fields: &'a (impl RequestFields + ?Sized), name: &str) -> Option<&'a [u8]> {
-    let mut pairs = fields.values("cookie").flat_map(|value| split(value, b';'));
+fn find_cookie<'a>(fields: &'a (impl RequestFields + ?Sized), name: &str) -> Option<&'a [u8]> {
+    let mut pairs = fields
+        .values("cookie")
+        .flat_map(|value| split_bytes(value, b';'));
     pairs.find_map(|pair| {
         pair.trim_ascii()
             .strip_prefix(name.as_bytes())?
@@ -132,7 +140,7 @@ fn cookie<'a>(fields: &'a (impl RequestFields + ?Sized), name: &str) -> Option<&
 
 /// Like `slice::split`, but uses `memchr`: comparing one byte at a time is too slow for a browser's
 /// request headers.
-fn split(bytes: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
+fn split_bytes(bytes: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     let mut start = 0;
     let ends = memchr_iter(separator, bytes).chain([bytes.len()]);
     ends.map(move |end| {

@@ -8,9 +8,9 @@
 //! - A retry goes to the endpoint that responded most recently. Hosts that lose power together are
 //!   often adjacent in round-robin order, and trying each one would cost a second.
 //!
-//! An unreachable endpoint is *ejected*: for a while (see [`EJECTION_MIN`]) it is selected last.
-//! Then a single trial connection tests it, while all others keep avoiding it. A host that drops
-//! packets therefore delays only one client per trial.
+//! An unreachable endpoint is *ejected*: for a while (see [`EJECTION_TIME_MIN`]) it is selected
+//! last. Then a single trial connection tests it, while all others keep avoiding it. A host that
+//! drops packets therefore delays only one client per trial.
 //!
 //! Ejection is local to this proxy and does not decide health. The health checks on the endpoint's
 //! host do that, and remove the endpoint from the routes. Ejection only covers the time until then.
@@ -39,9 +39,9 @@ use crate::lock;
 
 /// Ejection time after the first failure, during which an endpoint is selected last; doubles with
 /// each failed trial.
-pub(super) const EJECTION_MIN: Duration = Duration::from_secs(1);
+pub(super) const EJECTION_TIME_MIN: Duration = Duration::from_secs(1);
 /// Maximum ejection time before an endpoint is tried again.
-pub(super) const EJECTION_MAX: Duration = Duration::from_secs(10);
+pub(super) const EJECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A request goes to the second of two candidate endpoints if the load of the first exceeds the
 /// load of the second by more than this factor.
@@ -49,7 +49,7 @@ const LOAD_RATIO_MAX: f64 = 2.0;
 
 /// Stride-scheduling step: the `progress` that an endpoint of weight 1 gains per selection. Larger
 /// than any weight, so that shares are exact.
-const STRIDE: u64 = 1 << 20;
+const ROUND_ROBIN_STRIDE: u64 = 1 << 20;
 
 /// Endpoints of one route, with their state.
 #[derive(Debug, Default)]
@@ -73,13 +73,13 @@ struct PoolState {
 #[derive(Debug)]
 struct PoolEntry {
     endpoint: Arc<Upstream>,
-    /// A copy of [`Upstream::token`], so that a search reads no other memory.
+    /// A copy of [`Upstream::instance_token`], so that a search reads no other memory.
     token: u64,
     weight: u8,
     /// Whether the endpoint is selected only when no other endpoint responds.
     is_reserve: bool,
-    /// Increases by [`STRIDE`] divided by the weight with each selection: equal for endpoints that
-    /// received their share.
+    /// Increases by [`ROUND_ROBIN_STRIDE`] divided by the weight with each selection: equal for
+    /// endpoints that received their share.
     progress: u64,
     ejection: Option<Ejection>,
 }
@@ -95,14 +95,15 @@ struct Ejection {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct InstanceIdentity {
     pub(super) token: u64,
-    /// Key of the signal that closes connections to this instance: see [`Upstream::close_key`].
+    /// Key of the signal that closes connections to this instance: see
+    /// [`Upstream::close_signal_key`].
     pub(super) close_key: Option<u64>,
     pub(super) is_sticky_only: bool,
 }
 
 /// Status of one endpoint in a pool.
 #[derive(Debug)]
-pub(super) struct EndpointView {
+pub(super) struct EndpointSnapshot {
     pub(super) endpoint: Arc<Upstream>,
     pub(super) avoided: bool,
 }
@@ -122,7 +123,7 @@ pub(super) struct SelectedEndpoint {
 impl EndpointPool {
     /// Replaces the endpoints and keeps the state of those that stay. Weight 0 marks a reserve
     /// endpoint, which is selected only when no other one responds.
-    pub(super) fn replace(&self, weights: &BTreeMap<Destination, u8>) {
+    pub(super) fn replace_endpoints(&self, weights: &BTreeMap<Destination, u8>) {
         self.replace_with_identities(weights, &|_| InstanceIdentity::default());
     }
 
@@ -212,7 +213,11 @@ impl EndpointPool {
 
     /// Selects an endpoint for a connection, except those in `tried`; `None` when there is no
     /// other.
-    pub(super) fn pick(&self, tried: &[Destination], now: Instant) -> Option<SelectedEndpoint> {
+    pub(super) fn pick_for_connection(
+        &self,
+        tried: &[Destination],
+        now: Instant,
+    ) -> Option<SelectedEndpoint> {
         let is_retry = !tried.is_empty();
         let mut inner = lock(&self.inner);
         let count = inner.entries.len();
@@ -247,7 +252,7 @@ impl EndpointPool {
                 let share = (connections * u64::from(entry.weight)).div_ceil(weights.max(1));
                 let contact = entry.retry_rank(is_retry);
                 (
-                    entry.precedence(now),
+                    entry.availability_rank(now),
                     contact,
                     open >= share,
                     entry.progress,
@@ -275,7 +280,7 @@ impl EndpointPool {
             }
             untried += 1;
             let contact = entry.retry_rank(is_retry);
-            let key = (entry.precedence(now), contact, entry.progress);
+            let key = (entry.availability_rank(now), contact, entry.progress);
             // On a tie the first one wins, so that equal endpoints take turns.
             if first.is_none_or(|(_, best)| key < best) {
                 second = first;
@@ -351,7 +356,7 @@ impl EndpointPool {
     }
 
     /// Returns the reserve endpoints if a regular endpoint is available, and none otherwise.
-    pub(super) fn unneeded_reserve(&self, now: Instant) -> Vec<Destination> {
+    pub(super) fn unneeded_reserve_endpoints(&self, now: Instant) -> Vec<Destination> {
         let inner = lock(&self.inner);
         let mut entries = inner.entries.iter();
         if !entries.any(|entry| !entry.is_reserve && entry.ejected_until(now).is_none()) {
@@ -363,32 +368,32 @@ impl EndpointPool {
 
     /// Marks all endpoints as removed from the routes and closes their idle connections. They can
     /// still be selected.
-    pub(super) fn retire(&self) {
+    pub(super) fn retire_endpoints(&self) {
         for upstream in self.upstreams() {
             upstream.retire();
         }
     }
 
     /// Closes idle connections that have expired or that the endpoint has closed.
-    pub(super) fn sweep(&self, now: Instant) {
+    pub(super) fn close_expired_connections(&self, now: Instant) {
         for upstream in self.upstreams() {
-            upstream.sweep_idle(now);
+            upstream.close_expired_connections(now);
         }
     }
 
     /// Closes all idle connections.
     pub(super) fn close_idle(&self) {
         for upstream in self.upstreams() {
-            upstream.h1_pool.clear();
+            upstream.h1_pool.close_unauthenticated();
         }
     }
 
     /// All endpoints, ordered by address.
-    pub(super) fn view(&self, now: Instant) -> Vec<EndpointView> {
+    pub(super) fn snapshot_endpoints(&self, now: Instant) -> Vec<EndpointSnapshot> {
         lock(&self.inner)
             .entries
             .iter()
-            .map(|entry| EndpointView {
+            .map(|entry| EndpointSnapshot {
                 endpoint: entry.endpoint.clone(),
                 avoided: entry.ejected_until(now).is_some(),
             })
@@ -403,7 +408,7 @@ impl PoolState {
         let reached = self.entries[at].progress.max(self.progress);
         self.progress = reached;
         let entry = &mut self.entries[at];
-        entry.progress = reached + STRIDE / u64::from(entry.weight);
+        entry.progress = reached + ROUND_ROBIN_STRIDE / u64::from(entry.weight);
         let mut trial = false;
         if let Some(ejection) = &mut entry.ejection
             && ejection.until <= now
@@ -424,7 +429,7 @@ impl PoolState {
     fn exceeds_load_ratio(&self, one: usize, other: usize, now: Instant) -> bool {
         let (one, other) = (&self.entries[one], &self.entries[other]);
         let heaviest = f64::from(one.weight.max(other.weight));
-        one.cost(heaviest, now) > LOAD_RATIO_MAX * other.cost(heaviest, now)
+        one.load_cost(heaviest, now) > LOAD_RATIO_MAX * other.load_cost(heaviest, now)
     }
 
     /// Entry of a selected endpoint, unless it was removed (and perhaps added again) since.
@@ -450,8 +455,8 @@ impl PoolEntry {
     /// Ejects the endpoint, and for longer after a failed `trial`.
     fn eject(&mut self, trial: bool, now: Instant) {
         let length = match self.ejection {
-            None => EJECTION_MIN,
-            Some(ejection) if trial => (ejection.length * 2).min(EJECTION_MAX),
+            None => EJECTION_TIME_MIN,
+            Some(ejection) if trial => (ejection.length * 2).min(EJECTION_TIME_MAX),
             // Already ejected, and this was not the trial: do not extend the ejection. It is a
             // concurrent failure, or no other endpoint was left.
             Some(_) => return,
@@ -463,15 +468,16 @@ impl PoolEntry {
         self.endpoint.ejections.fetch_add(1, Relaxed);
     }
 
-    /// Load of the endpoint: see [`Upstream::cost`]. `heaviest` is the largest weight among the
-    /// compared endpoints.
-    fn cost(&self, heaviest: f64, now: Instant) -> f64 {
-        self.endpoint.cost(f64::from(self.weight) / heaviest, now)
+    /// Load of the endpoint: see [`Upstream::load_cost`]. `heaviest` is the largest weight among
+    /// the compared endpoints.
+    fn load_cost(&self, heaviest: f64, now: Instant) -> f64 {
+        self.endpoint
+            .load_cost(f64::from(self.weight) / heaviest, now)
     }
 
     /// Sort key for selection: available endpoints first, then reserve endpoints, then ejected
     /// endpoints by the end of their ejection.
-    fn precedence(&self, now: Instant) -> (bool, bool, Option<Instant>) {
+    fn availability_rank(&self, now: Instant) -> (bool, bool, Option<Instant>) {
         let ejected = self.ejected_until(now);
         (ejected.is_some(), self.is_reserve, ejected)
     }
@@ -513,7 +519,7 @@ impl SelectedEndpoint {
     }
 
     /// Returns whether another endpoint can serve the client as well.
-    pub(super) fn has_substitute(&self) -> bool {
+    pub(super) fn has_alternative_endpoint(&self) -> bool {
         !self.last && !self.is_sticky
     }
 
@@ -549,7 +555,7 @@ mod tests {
     fn weighted(weights: &[(u16, u8)]) -> (EndpointPool, Instant) {
         let pool = EndpointPool::default();
         let entry = |&(port, weight): &(u16, u8)| (address(port), weight);
-        pool.replace(&weights.iter().map(entry).collect());
+        pool.replace_endpoints(&weights.iter().map(entry).collect());
         (pool, Instant::now())
     }
 
@@ -563,7 +569,7 @@ mod tests {
 
     /// Ports for consecutive connections, each of which ends before the next.
     fn picks(pool: &EndpointPool, times: usize, now: Instant) -> Vec<u16> {
-        let pick = |_| port_of(&pool.pick(&[], now).unwrap());
+        let pick = |_| port_of(&pool.pick_for_connection(&[], now).unwrap());
         (0..times).map(pick).collect()
     }
 
@@ -574,7 +580,9 @@ mod tests {
 
     /// Selects endpoints for connections that stay open.
     fn open(pool: &EndpointPool, times: usize, now: Instant) -> Vec<SelectedEndpoint> {
-        (0..times).map(|_| pool.pick(&[], now).unwrap()).collect()
+        (0..times)
+            .map(|_| pool.pick_for_connection(&[], now).unwrap())
+            .collect()
     }
 
     fn count(ports: &[u16], wanted: u16) -> usize {
@@ -587,9 +595,9 @@ mod tests {
         let other = SocketAddr::from(([10, 0, 0, 2], 1)).into();
         let mut weights = equal(&[1, 2, 3]);
         weights.insert(other, 100);
-        pool.replace(&weights);
+        pool.replace_endpoints(&weights);
         let now = Instant::now();
-        pool.record_host_failure(&pool.pick(&[other], now).unwrap(), now);
+        pool.record_host_failure(&pool.pick_for_connection(&[other], now).unwrap(), now);
         for _ in 0..3 {
             let selected = pool.pick_for_request(&[], now).unwrap();
             assert_eq!(selected.destination(), other);
@@ -606,7 +614,7 @@ mod tests {
     #[test]
     fn endpoint_with_the_fewest_open_connections_is_selected() {
         let (pool, now) = pool(&[1, 2]);
-        let first = pool.pick(&[], now).unwrap();
+        let first = pool.pick_for_connection(&[], now).unwrap();
         assert_eq!(picks(&pool, 3, now), [2, 2, 2], "while {first:?} lasts");
         drop(first);
         assert_eq!(picks(&pool, 1, now), [1]);
@@ -619,7 +627,7 @@ mod tests {
         let long = Vec::from_iter(open(&pool, 80, now).iter().map(port_of));
         assert_eq!(count(&long, 1), 20);
         // A new weight takes effect at once, and no endpoint has to catch up.
-        pool.replace(&equal(&[1, 2, 3]));
+        pool.replace_endpoints(&equal(&[1, 2, 3]));
         let order = picks(&pool, 30, now);
         for port in 1..=3 {
             assert!((9..=11).contains(&count(&order, port)), "{port}: {order:?}");
@@ -662,7 +670,7 @@ mod tests {
         pool.record_failure(&selected, now);
         assert_eq!(selected.upstream().ejections.load(Relaxed), 1);
         assert_eq!(picks_of_requests(&pool, 3, now), [2; 3]);
-        assert_eq!(picks_of_requests(&pool, 2, now + EJECTION_MIN), [1, 2]);
+        assert_eq!(picks_of_requests(&pool, 2, now + EJECTION_TIME_MIN), [1, 2]);
         let last = pool.pick_for_request(&[address(2)], now).unwrap();
         assert!(last.last && port_of(&last) == 1);
         let all = [address(1), address(2)];
@@ -675,10 +683,14 @@ mod tests {
         assert_eq!(picks_of_requests(&pool, 4, now), [1, 2, 1, 2]);
         let long = open(&pool, 6, now);
         assert!(long.iter().all(|selected| port_of(selected) != 3));
-        let reserve = pool.pick(&[address(1), address(2)], now).unwrap();
+        let reserve = pool
+            .pick_for_connection(&[address(1), address(2)], now)
+            .unwrap();
         assert_eq!(port_of(&reserve), 3);
         for port in [1, 2] {
-            let selected = pool.pick(&[address(3 - port), address(3)], now).unwrap();
+            let selected = pool
+                .pick_for_connection(&[address(3 - port), address(3)], now)
+                .unwrap();
             pool.record_failure(&selected, now);
         }
         assert_eq!(picks_of_requests(&pool, 2, now), [3, 3]);
@@ -688,26 +700,32 @@ mod tests {
     fn removed_endpoint_is_retired() {
         let (pool, now) = pool(&[1, 2]);
         let selected = pool.pick_for_request(&[], now).unwrap();
-        pool.replace(&equal(&[2]));
+        pool.replace_endpoints(&equal(&[2]));
         assert!(selected.upstream().is_retired());
-        assert!(!pool.view(now)[0].endpoint.is_retired());
+        assert!(!pool.snapshot_endpoints(now)[0].endpoint.is_retired());
     }
 
     #[test]
     fn each_endpoint_is_offered_once_per_connection() {
         let (pool, now) = pool(&[1, 2]);
-        assert!(pool.pick(&[address(1), address(2)], now).is_none());
-        assert!(!pool.pick(&[], now).unwrap().last);
-        let last = pool.pick(&[address(1)], now).unwrap();
+        assert!(
+            pool.pick_for_connection(&[address(1), address(2)], now)
+                .is_none()
+        );
+        assert!(!pool.pick_for_connection(&[], now).unwrap().last);
+        let last = pool.pick_for_connection(&[address(1)], now).unwrap();
         assert!(last.last && port_of(&last) == 2);
     }
 
     #[test]
     fn failed_endpoint_is_selected_last() {
         let (pool, now) = pool(&[1, 2]);
-        pool.record_failure(&pool.pick(&[], now).unwrap(), now);
+        pool.record_failure(&pool.pick_for_connection(&[], now).unwrap(), now);
         assert_eq!(picks(&pool, 3, now), [2, 2, 2]);
-        assert_eq!(port_of(&pool.pick(&[address(2)], now).unwrap()), 1);
+        assert_eq!(
+            port_of(&pool.pick_for_connection(&[address(2)], now).unwrap()),
+            1
+        );
     }
 
     #[test]
@@ -723,7 +741,10 @@ mod tests {
         let now = start + Duration::from_secs(10);
         let next = |tried: &[u16]| {
             let tried: Vec<Destination> = tried.iter().copied().map(address).collect();
-            let picked = [pool.pick(&tried, now), pool.pick_for_request(&tried, now)];
+            let picked = [
+                pool.pick_for_connection(&tried, now),
+                pool.pick_for_request(&tried, now),
+            ];
             picked.map(|endpoint| endpoint.unwrap().destination().address.port())
         };
         assert_eq!(next(&[3]), [6, 6]);
@@ -733,11 +754,11 @@ mod tests {
     #[test]
     fn single_connection_tests_an_ejected_endpoint() {
         let (pool, start) = pool(&[1, 2]);
-        pool.record_failure(&pool.pick(&[], start).unwrap(), start);
-        let busy = pool.pick(&[], start).unwrap();
+        pool.record_failure(&pool.pick_for_connection(&[], start).unwrap(), start);
+        let busy = pool.pick_for_connection(&[], start).unwrap();
 
-        let later = start + EJECTION_MIN;
-        let trial = pool.pick(&[], later).unwrap();
+        let later = start + EJECTION_TIME_MIN;
+        let trial = pool.pick_for_connection(&[], later).unwrap();
         assert_eq!((port_of(&trial), port_of(&busy)), (1, 2));
         assert_eq!(picks(&pool, 1, later), [2], "the trial is running");
         pool.record_success(&trial);
@@ -747,14 +768,14 @@ mod tests {
     #[test]
     fn failed_trials_double_the_ejection_time_up_to_its_maximum() {
         let (pool, mut now) = pool(&[1]);
-        pool.record_failure(&pool.pick(&[], now).unwrap(), now);
+        pool.record_failure(&pool.pick_for_connection(&[], now).unwrap(), now);
         for seconds in [1, 2, 4, 8, 10, 10] {
             let length = Duration::from_secs(seconds);
             let before_end = now + length - Duration::from_millis(1);
-            assert!(pool.view(before_end)[0].avoided, "{seconds}");
+            assert!(pool.snapshot_endpoints(before_end)[0].avoided, "{seconds}");
             now += length;
-            assert!(!pool.view(now)[0].avoided, "{seconds}");
-            pool.record_failure(&pool.pick(&[], now).unwrap(), now);
+            assert!(!pool.snapshot_endpoints(now)[0].avoided, "{seconds}");
+            pool.record_failure(&pool.pick_for_connection(&[], now).unwrap(), now);
         }
     }
 
@@ -765,20 +786,23 @@ mod tests {
         for selected in &leases {
             pool.record_failure(selected, now);
         }
-        assert!(!pool.view(now + EJECTION_MIN)[0].avoided);
+        assert!(!pool.snapshot_endpoints(now + EJECTION_TIME_MIN)[0].avoided);
     }
 
     #[test]
     fn replaced_pool_keeps_counts_and_drops_removed_endpoints() {
         let (pool, now) = pool(&[1, 2]);
-        let (first, second) = (pool.pick(&[], now).unwrap(), pool.pick(&[], now).unwrap());
-        pool.replace(&equal(&[2, 3]));
+        let (first, second) = (
+            pool.pick_for_connection(&[], now).unwrap(),
+            pool.pick_for_connection(&[], now).unwrap(),
+        );
+        pool.replace_endpoints(&equal(&[2, 3]));
         assert_eq!(picks(&pool, 1, now), [3], "2 has a connection");
         drop(second);
         pool.record_failure(&first, now);
         let seen = std::collections::BTreeSet::from_iter(picks(&pool, 4, now));
         assert_eq!(seen, [2, 3].into());
-        pool.replace(&BTreeMap::new());
-        assert!(pool.pick(&[], now).is_none());
+        pool.replace_endpoints(&BTreeMap::new());
+        assert!(pool.pick_for_connection(&[], now).is_none());
     }
 }

@@ -14,17 +14,17 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{
-    builtin::{link::Link, served_port::ServedPort, upstream::Upstream},
+    builtin::{link::ProxyStream, served_port::ServedPort, upstream::Upstream},
     lock,
 };
 
 /// Maximum total length in bytes of a vectored write that is copied into one buffer instead: enough
 /// for a head and a small body.
-const GATHERED_BYTES_MAX: usize = 2048;
+const COALESCED_WRITE_BYTES_MAX: usize = 2048;
 
 /// Number of bytes that identify the protocol of an endpoint: the header of an HTTP/2 frame (RFC
 /// 9113, 4.1).
-pub(super) const SNIFF_BYTES: usize = 9;
+pub(super) const PROTOCOL_SNIFF_BYTES: usize = 9;
 
 /// Owner of the byte counters.
 #[derive(Debug)]
@@ -38,23 +38,23 @@ pub(super) enum ByteCounter {
 /// Connection with byte counters.
 #[derive(Debug)]
 pub(super) struct CountedStream {
-    pub(super) stream: Link,
+    pub(super) stream: ProxyStream,
     pub(super) byte_counter: ByteCounter,
     /// Bytes that were already read from the socket. Reads return them first.
     pub(super) prefetched: Bytes,
-    /// Receives the first [`SNIFF_BYTES`] of the data that is read.
+    /// Receives the first [`PROTOCOL_SNIFF_BYTES`] of the data that is read.
     pub(super) sniffed: Option<Arc<Mutex<Vec<u8>>>>,
 }
 
 impl ByteCounter {
-    fn read(&self) -> &AtomicU64 {
+    fn read_counter(&self) -> &AtomicU64 {
         match self {
             Self::Client(port) => &port.counts.to_endpoints_bytes,
             Self::Endpoint(upstream) => &upstream.received_bytes,
         }
     }
 
-    fn written(&self) -> &AtomicU64 {
+    fn written_counter(&self) -> &AtomicU64 {
         match self {
             Self::Client(port) => &port.counts.to_clients_bytes,
             Self::Endpoint(upstream) => &upstream.sent_bytes,
@@ -65,7 +65,9 @@ impl ByteCounter {
 impl CountedStream {
     fn count_written(&self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         let count = ready!(polled)?;
-        self.byte_counter.written().fetch_add(count as u64, Relaxed);
+        self.byte_counter
+            .written_counter()
+            .fetch_add(count as u64, Relaxed);
         Poll::Ready(Ok(count))
     }
 }
@@ -84,20 +86,20 @@ impl AsyncRead for CountedStream {
         let before = buffer.filled().len();
         match &mut self.stream {
             // Reading from a TCP stream needs no initialised buffer.
-            Link::Tcp(stream) => ready!(Pin::new(stream).poll_read(cx, buffer))?,
-            link @ Link::Tunnel(_) => {
+            ProxyStream::Tcp(stream) => ready!(Pin::new(stream).poll_read(cx, buffer))?,
+            link @ ProxyStream::Tunnel(_) => {
                 let count = ready!(link.socket().poll_read(cx, buffer.initialize_unfilled()))?;
                 buffer.advance(count);
             }
         }
         let received = &buffer.filled()[before..];
         let count = received.len() as u64;
-        self.byte_counter.read().fetch_add(count, Relaxed);
+        self.byte_counter.read_counter().fetch_add(count, Relaxed);
         if let Some(beginning) = self.sniffed.take() {
             let mut bytes = lock(&beginning);
-            let missing = SNIFF_BYTES - bytes.len();
+            let missing = PROTOCOL_SNIFF_BYTES - bytes.len();
             bytes.extend(received.iter().take(missing));
-            let is_complete = bytes.len() == SNIFF_BYTES;
+            let is_complete = bytes.len() == PROTOCOL_SNIFF_BYTES;
             drop(bytes);
             self.sniffed = Some(beginning).filter(|_| !is_complete);
         }
@@ -124,8 +126,8 @@ impl AsyncWrite for CountedStream {
         let length: usize = bytes.iter().map(|slice| slice.len()).sum();
         let polled = match (bytes, &mut self.stream) {
             ([only], link) => link.socket().poll_write(cx, only),
-            (_, link) if length <= GATHERED_BYTES_MAX => {
-                let mut gathered = [0; GATHERED_BYTES_MAX];
+            (_, link) if length <= COALESCED_WRITE_BYTES_MAX => {
+                let mut gathered = [0; COALESCED_WRITE_BYTES_MAX];
                 let mut end = 0;
                 for part in bytes {
                     gathered[end..end + part.len()].copy_from_slice(part);
@@ -133,7 +135,7 @@ impl AsyncWrite for CountedStream {
                 }
                 link.socket().poll_write(cx, &gathered[..end])
             }
-            (_, Link::Tcp(stream)) => Pin::new(stream).poll_write_vectored(cx, bytes),
+            (_, ProxyStream::Tcp(stream)) => Pin::new(stream).poll_write_vectored(cx, bytes),
             (_, link) => {
                 let parts: Vec<&[u8]> = bytes.iter().map(|part| &**part).collect();
                 ready!(link.socket().poll_flush(cx))?;

@@ -9,22 +9,22 @@ use std::{
 const DATE_BYTES: usize = 29;
 
 /// Returns the current time as a Date header value.
-pub(super) fn now() -> [u8; DATE_BYTES] {
+pub(super) fn current_http_date() -> [u8; DATE_BYTES] {
     thread_local! {
-        static LAST: Cell<(i64, [u8; DATE_BYTES])> = const { Cell::new((i64::MIN, [0; DATE_BYTES])) };
+        static CACHED_DATE: Cell<(i64, [u8; DATE_BYTES])> = const { Cell::new((i64::MIN, [0; DATE_BYTES])) };
     }
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     let second = since.map_or(0, |since| since.as_secs().cast_signed());
-    let (last, cached) = LAST.get();
+    let (last, cached) = CACHED_DATE.get();
     if last == second {
         return cached;
     }
-    let date = format(second);
-    LAST.set((second, date));
+    let date = format_http_date(second);
+    CACHED_DATE.set((second, date));
     date
 }
 
-fn format(second: i64) -> [u8; DATE_BYTES] {
+fn format_http_date(second: i64) -> [u8; DATE_BYTES] {
     let time = jiff::Timestamp::from_second(second).unwrap_or_default();
     let date = time.strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
     // Has this length until the year 9999.
@@ -41,8 +41,8 @@ mod tests {
             (784_111_777, "Sun, 06 Nov 1994 08:49:37 GMT"),
             (0, "Thu, 01 Jan 1970 00:00:00 GMT"),
         ] {
-            assert_eq!(format(second), date.as_bytes());
+            assert_eq!(format_http_date(second), date.as_bytes());
         }
-        assert!(now().ends_with(b" GMT"));
+        assert!(current_http_date().ends_with(b" GMT"));
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::{Sleep, sleep};
 
 /// Timer on the heap for a connection, or pinned in the task of an HTTP/2 stream.
 #[derive(Debug)]
-pub(super) struct Timer<P = Box<Sleep>>(pub(super) Pin<P>);
+pub(super) struct DeadlineTimer<P = Box<Sleep>>(pub(super) Pin<P>);
 
 /// Returns a `Sleep` for a timer that has no deadline yet. It is registered with the runtime only
 /// when the first deadline is set.
@@ -22,7 +22,7 @@ pub(super) fn unarmed_sleep() -> Sleep {
     sleep(Duration::MAX)
 }
 
-impl<P: DerefMut<Target = Sleep>> Timer<P> {
+impl<P: DerefMut<Target = Sleep>> DeadlineTimer<P> {
     /// Returns ready when `deadline` has passed; never without one. Wakes the caller's task at that
     /// time.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, deadline: Option<Instant>) -> Poll<()> {
@@ -51,7 +51,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn earlier_and_later_deadlines_are_met() {
         let start = tokio::time::Instant::now();
-        let mut timer = Timer(Box::pin(unarmed_sleep()));
+        let mut timer = DeadlineTimer(Box::pin(unarmed_sleep()));
         for seconds in [60, 90, 91, 5, 100, 30] {
             let begun = tokio::time::Instant::now();
             let deadline = begun + Duration::from_secs(seconds);

@@ -14,7 +14,7 @@ use super::{
 
 /// Value of the Retry-After header, in seconds. Equals the time for which an unreachable endpoint
 /// is first ejected from load balancing.
-const RETRY_AFTER: &str = "1";
+const RETRY_AFTER_SECS: &str = "1";
 
 /// Reason why there is no response from an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl ProxyError {
     }
 
     /// Returns the value of Proxy-Status, with the error type from RFC 9209.
-    fn proxy_status(&self) -> &'static str {
+    fn proxy_status_header(&self) -> &'static str {
         match self {
             Self::Refused(RequestRejection::Connect | RequestRejection::Trace) => {
                 "sidecar; error=http_request_denied"
@@ -127,13 +127,13 @@ impl ProxyError {
     }
 
     /// Header fields of the response, except those for framing and connection.
-    pub(super) fn fields(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+    pub(super) fn response_headers(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let may_be_otherwise = matches!(self, Self::NoEndpoint | Self::Unreachable { .. });
         let fields = [
             ("content-type", "text/plain; charset=utf-8"),
-            ("proxy-status", self.proxy_status()),
+            ("proxy-status", self.proxy_status_header()),
         ];
-        let retry_after = may_be_otherwise.then_some(("retry-after", RETRY_AFTER));
+        let retry_after = may_be_otherwise.then_some(("retry-after", RETRY_AFTER_SECS));
         fields.into_iter().chain(retry_after)
     }
 
@@ -145,10 +145,10 @@ impl ProxyError {
     }
 
     /// Head of the response over HTTP/2.
-    pub(super) fn response(&self) -> Response<()> {
+    pub(super) fn to_h2_response(&self) -> Response<()> {
         let mut response = Response::new(());
         *response.status_mut() = self.status();
-        for (name, value) in self.fields() {
+        for (name, value) in self.response_headers() {
             let name = HeaderName::from_static(name);
             let value = HeaderValue::from_static(value);
             response.headers_mut().insert(name, value);
@@ -181,7 +181,7 @@ mod tests {
                 "http_request_denied",
             ),
         ] {
-            let response = error.response();
+            let response = error.to_h2_response();
             assert_eq!(response.status(), status, "{error:?}");
             let field = response.headers()["proxy-status"].to_str().unwrap();
             assert!(field.ends_with(kind), "{field}");

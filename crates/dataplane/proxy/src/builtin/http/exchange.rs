@@ -1,9 +1,9 @@
 //! Handles one HTTP request of any version: its attempts, the wait for the response, and its access
 //! log entry.
 //!
-//! [`Exchange::run`] selects an endpoint for each attempt. An attempt has three steps:
+//! [`HttpExchange::run`] selects an endpoint for each attempt. An attempt has three steps:
 //! - The [`ClientSide`] opens a connection and starts to send the body ([`Upload`]).
-//! - [`Exchange::await_head`] waits for the response head from the [`EndpointSide`].
+//! - [`HttpExchange::await_response_head`] waits for the response head from the [`EndpointSide`].
 //! - The response is relayed to the client while the upload continues.
 //!
 //! A retry is possible only until the client has the response head. A later failure aborts the
@@ -22,21 +22,21 @@ use std::{
 use tokio::time::Sleep;
 
 use super::{
-    boxed_cold,
-    deadline_timer::Timer,
+    box_cold_future,
+    deadline_timer::DeadlineTimer,
     error_responses::ProxyError,
     head_error::ParseResult,
-    retry::{Attempt, AttemptError, Attempts},
+    retry::{Attempt, AttemptError, RetryState},
     upload::{Upload, UploadProgress},
 };
 use crate::builtin::{
-    access_log::AccessRecord, metrics::call::Call, socket_options::HOST_WATCH_DELAY,
-    tcp::connection::Caller,
+    access_log::AccessRecord, metrics::call::CallTracker,
+    socket_options::HOST_LOSS_DETECTION_DELAY, tcp::connection::Caller,
 };
 
 /// Maximum number of connections to one endpoint that a request tries, if they turn out to be
 /// stale, before it goes to another endpoint.
-const STALE_CONNECTIONS_MAX: usize = 4;
+const STALE_CONNECTION_ATTEMPTS_MAX: usize = 4;
 
 /// The client's side of an exchange: the receiver of the response.
 pub(super) trait ClientSide: Send {
@@ -47,10 +47,10 @@ pub(super) trait ClientSide: Send {
     type Head;
 
     /// Sends the request on one connection to the endpoint, and relays the response.
-    fn attempt(
+    fn attempt_request(
         &mut self,
         request: &mut Self::Request,
-        exchange: &mut Exchange<'_>,
+        exchange: &mut HttpExchange<'_>,
         attempt: &Attempt<'_>,
     ) -> impl Future<Output = Result<(), AttemptError>> + Send;
 
@@ -97,24 +97,24 @@ pub(super) trait EndpointSide<C> {
 
     /// Monitors the endpoint's host from the first call on. If the host is gone, this returns ready
     /// or the connection fails.
-    fn poll_host(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+    fn poll_host_loss(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 }
 
 /// State of a request that outlasts its attempts.
 #[derive(Debug)]
-pub(super) struct Exchange<'a> {
-    pub(super) attempts: Attempts<'a>,
+pub(super) struct HttpExchange<'a> {
+    pub(super) attempts: RetryState<'a>,
     pub(super) caller: Caller,
-    pub(super) call: Call<'a>,
+    pub(super) call: CallTracker<'a>,
     /// Error to respond with instead of forwarding the request.
     pub(super) rejection: Option<ProxyError>,
     /// Time limit for the endpoint's response. Zero means no limit.
     pub(super) response_timeout: Duration,
-    pub(super) timer: Timer<&'a mut Sleep>,
+    pub(super) timer: DeadlineTimer<&'a mut Sleep>,
     pub(super) record: Option<Box<AccessRecord>>,
 }
 
-impl Exchange<'_> {
+impl HttpExchange<'_> {
     /// Responds to a request, with an endpoint's response or an error.
     pub(super) async fn run<C: ClientSide>(&mut self, client: &mut C, request: &mut C::Request) {
         self.attempts.port.counts.requests.fetch_add(1, Relaxed);
@@ -122,9 +122,11 @@ impl Exchange<'_> {
             if let Some(refusal) = self.rejection.take() {
                 break refusal;
             }
-            let attempt = match self.attempts.next() {
+            let attempt = match self.attempts.next_attempt() {
                 Ok(attempt) => attempt,
-                Err(error) if boxed_cold(self.attempts.wait_for_instance(&error)).await => continue,
+                Err(error) if box_cold_future(self.attempts.wait_for_instance(&error)).await => {
+                    continue;
+                }
                 Err(error) => break error,
             };
             if !self.caller.may_proceed(attempt.port, attempt.shared) {
@@ -132,13 +134,13 @@ impl Exchange<'_> {
                 return self.call.finish();
             }
             let instance = attempt.shared.meters.instance_meter(attempt.upstream());
-            self.call.send_to(instance);
+            self.call.set_target_instance(instance);
             let mut links_tried = 1;
             let failure = loop {
                 let outcome = tokio::select! {
                     biased;
-                    () = attempt.shared.close_signals.for_request(attempt.upstream()) => None,
-                    outcome = client.attempt(request, self, &attempt) => Some(outcome),
+                    () = attempt.shared.close_signals.signal_for_request(attempt.upstream()) => None,
+                    outcome = client.attempt_request(request, self, &attempt) => Some(outcome),
                 };
                 // A part of the response may have been sent, so the client gets a reset.
                 let Some(outcome) = outcome else {
@@ -147,13 +149,13 @@ impl Exchange<'_> {
                 match outcome {
                     Ok(()) => return,
                     // Only this connection was stale, so retry on the same endpoint.
-                    Err(AttemptError::Stale) if links_tried < STALE_CONNECTIONS_MAX => {
+                    Err(AttemptError::Stale) if links_tried < STALE_CONNECTION_ATTEMPTS_MAX => {
                         links_tried += 1;
                     }
                     Err(failure) => break failure,
                 }
             };
-            if boxed_cold(self.attempts.wait_for_host(&attempt, &failure)).await {
+            if box_cold_future(self.attempts.wait_for_host(&attempt, &failure)).await {
                 continue;
             }
             if let Err(error) = self.attempts.record_failure(attempt.upstream(), failure) {
@@ -165,7 +167,7 @@ impl Exchange<'_> {
             ProxyError::ClientGone => return self.call.fail(),
             // This stream reset represents a gRPC status that is not counted as an error of the
             // instance.
-            ProxyError::StreamReset(_) => return self.call.end_wait(Instant::now()),
+            ProxyError::StreamReset(_) => return self.call.record_response_time(Instant::now()),
             _ => self
                 .call
                 .record_response(error.status().as_u16(), Instant::now()),
@@ -176,7 +178,7 @@ impl Exchange<'_> {
             record.record_response(error.status().as_u16(), None, self.attempts.count);
         }
         let message = error.body_text(&port.service());
-        if let Some(bytes) = boxed_cold(client.send_error(request, error, message)).await {
+        if let Some(bytes) = box_cold_future(client.send_error(request, error, message)).await {
             self.record_body(bytes as u64, true);
         }
     }
@@ -186,7 +188,7 @@ impl Exchange<'_> {
     ///
     /// # Errors
     /// When the endpoint fails or is late, its host vanishes, or the client leaves.
-    pub(super) fn await_head<C: ClientSide, E: EndpointSide<C>>(
+    pub(super) fn await_response_head<C: ClientSide, E: EndpointSide<C>>(
         &mut self,
         attempt: &Attempt<'_>,
         client: &mut C,
@@ -233,10 +235,10 @@ impl Exchange<'_> {
             // One timer serves three events in order: start monitoring the endpoint's host, report
             // the request as overdue, and time out. Most responses arrive before the first event,
             // so the timer rarely fires.
-            let watch_from = now + HOST_WATCH_DELAY;
+            let watch_from = now + HOST_LOSS_DETECTION_DELAY;
             if (E::IS_SHARED || attempt.may_repeat) && deadline.is_none_or(|due| watch_from < due) {
                 ready!(self.timer.poll(cx, Some(watch_from)));
-                if endpoint.poll_host(cx).is_ready() {
+                if endpoint.poll_host_loss(cx).is_ready() {
                     return Poll::Ready(Err(AttemptError::Vanished));
                 }
             }

@@ -18,13 +18,14 @@ use hyper::{
 use super::{
     date,
     header_fields::{
-        Field, VIA_1_0, VIA_1_1, VIA_2, counts_hops, list_contains, list_items, parse_digits,
+        HeaderKind, VIA_HTTP_1_0, VIA_HTTP_1_1, VIA_HTTP_2, list_contains, list_items,
+        parse_digits, uses_max_forwards,
     },
 };
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
+const TE_TRAILERS_VALUE: HeaderValue = HeaderValue::from_static("trailers");
 
 /// Reason why a request is not forwarded at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -51,7 +52,7 @@ pub(super) enum RequestRejection {
 
 impl RequestRejection {
     /// Returns the rejection for a request with this method and a Max-Forwards of 0.
-    pub(super) fn last_hop(method: &str) -> Self {
+    pub(super) fn for_zero_max_forwards(method: &str) -> Self {
         if method == "TRACE" {
             Self::Trace
         } else {
@@ -74,12 +75,13 @@ pub(super) fn prepare_request(
     }
     rewrite_target(head, server)?;
     let fields = &mut head.headers;
-    if counts_hops(head.method.as_str())
+    if uses_max_forwards(head.method.as_str())
         && let Some(hops) = fields.get(header::MAX_FORWARDS)
         && let Some(hops) = parse_digits(hops.as_bytes())
     {
         let left = hops.checked_sub(1);
-        let left = left.ok_or_else(|| RequestRejection::last_hop(head.method.as_str()))?;
+        let left =
+            left.ok_or_else(|| RequestRejection::for_zero_max_forwards(head.method.as_str()))?;
         fields.insert(header::MAX_FORWARDS, left.into());
     }
     join_cookies(fields);
@@ -87,13 +89,13 @@ pub(super) fn prepare_request(
     let wants_trailers = te.any(|value| list_contains(value.as_bytes(), b"trailers"));
     remove_hop_by_hop(fields);
     if wants_trailers {
-        fields.insert(header::TE, TRAILERS);
+        fields.insert(header::TE, TE_TRAILERS_VALUE);
     }
-    append(fields, FORWARDED_FOR, client.clone());
+    append_list_item(fields, FORWARDED_FOR, client.clone());
     if let Entry::Vacant(vacant) = fields.entry(FORWARDED_PROTO) {
         vacant.insert(HeaderValue::from_static("http"));
     }
-    append(fields, header::VIA, via(head.version));
+    append_list_item(fields, header::VIA, via_header_value(head.version));
     Ok(())
 }
 
@@ -103,7 +105,11 @@ pub(super) fn prepare_response(head: &mut response::Parts) {
     if !head.headers.contains_key(header::DATE) {
         head.headers.insert(header::DATE, date_value());
     }
-    append(&mut head.headers, header::VIA, via(head.version));
+    append_list_item(
+        &mut head.headers,
+        header::VIA,
+        via_header_value(head.version),
+    );
 }
 
 /// Request target for an endpoint: the path alone, and the authority if the target has one.
@@ -225,12 +231,12 @@ fn remove_hop_by_hop(fields: &mut HeaderMap) {
     }
 }
 
-fn field_kind(name: &HeaderName) -> Field {
-    Field::from_name(name.as_str().as_bytes())
+fn field_kind(name: &HeaderName) -> HeaderKind {
+    HeaderKind::from_name(name.as_str().as_bytes())
 }
 
 /// Appends an item to a list field, on one line.
-fn append(fields: &mut HeaderMap, name: HeaderName, value: HeaderValue) {
+fn append_list_item(fields: &mut HeaderMap, name: HeaderName, value: HeaderValue) {
     let values: Vec<&[u8]> = fields
         .get_all(&name)
         .iter()
@@ -257,14 +263,14 @@ pub(super) fn address_value(address: impl ToString) -> HeaderValue {
 
 /// The current time as the value of Date.
 pub(super) fn date_value() -> HeaderValue {
-    HeaderValue::from_bytes(&date::now()).unwrap_or(HeaderValue::from_static(""))
+    HeaderValue::from_bytes(&date::current_http_date()).unwrap_or(HeaderValue::from_static(""))
 }
 
-fn via(version: Version) -> HeaderValue {
+fn via_header_value(version: Version) -> HeaderValue {
     HeaderValue::from_static(match version {
-        Version::HTTP_10 => VIA_1_0,
-        Version::HTTP_2 => VIA_2,
-        _ => VIA_1_1,
+        Version::HTTP_10 => VIA_HTTP_1_0,
+        Version::HTTP_2 => VIA_HTTP_2,
+        _ => VIA_HTTP_1_1,
     })
 }
 

@@ -5,7 +5,7 @@ use hyper::StatusCode;
 use super::HEAD_BYTES_MAX;
 
 /// Maximum number of fields in a head. Pages that set many cookies have some hundred.
-pub(super) const FIELDS_MAX: usize = 1000;
+pub(super) const HEADER_FIELDS_MAX: usize = 1000;
 
 /// Result of parsing a head: its length in bytes and its parsed form, or `None` while it is
 /// incomplete.
@@ -20,7 +20,9 @@ pub(super) enum HeadError {
     Length,
     #[error("the coding of the body is not `chunked` alone, or HTTP is older than codings")]
     Coding,
-    #[error("the head is longer than {HEAD_BYTES_MAX} bytes, or has more than {FIELDS_MAX} fields")]
+    #[error(
+        "the head is longer than {HEAD_BYTES_MAX} bytes, or has more than {HEADER_FIELDS_MAX} fields"
+    )]
     TooLarge,
     #[error("the first line of the head is longer than {HEAD_BYTES_MAX} bytes")]
     LineTooLong,

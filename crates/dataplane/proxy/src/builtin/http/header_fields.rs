@@ -4,13 +4,13 @@
 //! RFC 9110 sections 7.6 (forwarding) and 7.8 (upgrade).
 
 /// Via entries of this proxy, by the HTTP version in which a message was received.
-pub(super) const VIA_1_1: &str = "1.1 sidecar";
-pub(super) const VIA_1_0: &str = "1.0 sidecar";
-pub(super) const VIA_2: &str = "2 sidecar";
+pub(super) const VIA_HTTP_1_1: &str = "1.1 sidecar";
+pub(super) const VIA_HTTP_1_0: &str = "1.0 sidecar";
+pub(super) const VIA_HTTP_2: &str = "2 sidecar";
 
 /// Header field, identified by its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Field {
+pub(super) enum HeaderKind {
     Authorization,
     Connection,
     ContentLength,
@@ -34,7 +34,7 @@ pub(super) enum Field {
     Other,
 }
 
-impl Field {
+impl HeaderKind {
     /// Looks up a field by its name, in any case.
     pub(super) fn from_name(name: &[u8]) -> Self {
         // The length alone excludes most other names.
@@ -121,7 +121,7 @@ pub(super) fn authenticates_connection(credentials: &[u8]) -> bool {
 }
 
 /// Returns whether Max-Forwards limits requests with this method (RFC 9110, 7.6.2).
-pub(super) fn counts_hops(method: &str) -> bool {
+pub(super) fn uses_max_forwards(method: &str) -> bool {
     matches!(method, "OPTIONS" | "TRACE")
 }
 
@@ -148,31 +148,35 @@ mod tests {
     #[test]
     fn field_names_are_case_insensitive_and_exact() {
         for (name, field) in [
-            ("Authorization", Field::Authorization),
-            ("CONNECTION", Field::Connection),
-            ("Content-Length", Field::ContentLength),
-            ("cookie", Field::Cookie),
-            ("Date", Field::Date),
-            ("Expect", Field::Expect),
-            ("X-Forwarded-For", Field::ForwardedFor),
-            ("x-forwarded-proto", Field::ForwardedProto),
-            ("host", Field::Host),
-            ("HTTP2-Settings", Field::Http2Settings),
-            ("Keep-Alive", Field::KeepAlive),
-            ("Max-Forwards", Field::MaxForwards),
-            ("Proxy-Authorization", Field::ProxyAuthorization),
-            ("Proxy-Connection", Field::ProxyConnection),
-            ("TE", Field::Te),
-            ("trailer", Field::Trailer),
-            ("transfer-Encoding", Field::TransferEncoding),
-            ("UPGRADE", Field::Upgrade),
-            ("via", Field::Via),
+            ("Authorization", HeaderKind::Authorization),
+            ("CONNECTION", HeaderKind::Connection),
+            ("Content-Length", HeaderKind::ContentLength),
+            ("cookie", HeaderKind::Cookie),
+            ("Date", HeaderKind::Date),
+            ("Expect", HeaderKind::Expect),
+            ("X-Forwarded-For", HeaderKind::ForwardedFor),
+            ("x-forwarded-proto", HeaderKind::ForwardedProto),
+            ("host", HeaderKind::Host),
+            ("HTTP2-Settings", HeaderKind::Http2Settings),
+            ("Keep-Alive", HeaderKind::KeepAlive),
+            ("Max-Forwards", HeaderKind::MaxForwards),
+            ("Proxy-Authorization", HeaderKind::ProxyAuthorization),
+            ("Proxy-Connection", HeaderKind::ProxyConnection),
+            ("TE", HeaderKind::Te),
+            ("trailer", HeaderKind::Trailer),
+            ("transfer-Encoding", HeaderKind::TransferEncoding),
+            ("UPGRADE", HeaderKind::Upgrade),
+            ("via", HeaderKind::Via),
         ] {
-            assert_eq!(Field::from_name(name.as_bytes()), field, "{name}");
+            assert_eq!(HeaderKind::from_name(name.as_bytes()), field, "{name}");
             let other = format!("{}_", &name[1..]);
-            assert_eq!(Field::from_name(other.as_bytes()), Field::Other, "{other}");
+            assert_eq!(
+                HeaderKind::from_name(other.as_bytes()),
+                HeaderKind::Other,
+                "{other}"
+            );
         }
-        assert_eq!(Field::from_name(b""), Field::Other);
+        assert_eq!(HeaderKind::from_name(b""), HeaderKind::Other);
     }
 
     #[test]

@@ -37,7 +37,7 @@ use tokio::{io::AsyncReadExt as _, net::TcpStream, time::timeout};
 
 use self::h1::ConnectionEnd;
 use super::{
-    metrics::call_meter::Meter,
+    metrics::call_meter::CallMeter,
     proxy_state::ProxyState,
     served_port::ServedPort,
     socket_options::set_socket_options,
@@ -48,12 +48,12 @@ use super::{
 /// security policies.
 const HEAD_BYTES_MAX: usize = 256 * 1024;
 /// Lingering close: how long to keep reading after the final response, so that a reset does not
-/// discard it while the client is still sending. `LINGER` limits the time without new data,
-/// `LINGER_MAX` the total time.
-const LINGER: Duration = Duration::from_secs(2);
-const LINGER_MAX: Duration = Duration::from_secs(8);
+/// discard it while the client is still sending. `LINGER_IDLE_TIMEOUT` limits the time without new
+/// data, `LINGER_TOTAL_TIMEOUT` the total time.
+const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+const LINGER_TOTAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Beginning of an HTTP/2 connection (RFC 9113, 3.4); no method of HTTP/1.1 begins like it.
-const PREFACE: &[u8] = b"PRI";
+const HTTP2_PREFACE_PREFIX: &[u8] = b"PRI";
 
 /// Serves an HTTP client until either side closes the connection, or the proxy force-closes all
 /// connections.
@@ -61,7 +61,7 @@ pub(super) async fn serve(
     client: TcpStream,
     caller: Caller,
     port: Arc<ServedPort>,
-    meter: &Arc<Meter>,
+    meter: &Arc<CallMeter>,
     shared: Arc<ProxyState>,
 ) {
     // This future only wakes the task. The code that waits for a request checks the flag.
@@ -81,7 +81,7 @@ async fn serve_connection(
     mut client: TcpStream,
     caller: Caller,
     port: &Arc<ServedPort>,
-    meter: &Arc<Meter>,
+    meter: &Arc<CallMeter>,
     shared: &Arc<ProxyState>,
 ) {
     set_socket_options(&client, None);
@@ -89,8 +89,10 @@ async fn serve_connection(
     loop {
         match h1::serve_connection(&mut client, caller, port, meter, shared, is_new).await {
             ConnectionEnd::Silent => {
-                if let Some(returned) =
-                    boxed_cold(non_http::serve_silent(client, caller, port, meter, shared)).await
+                if let Some(returned) = box_cold_future(non_http::serve_silent_client(
+                    client, caller, port, meter, shared,
+                ))
+                .await
                 {
                     client = returned;
                     is_new = false;
@@ -98,16 +100,16 @@ async fn serve_connection(
                 }
             }
             ConnectionEnd::Closed => {}
-            ConnectionEnd::Linger => boxed_cold(linger(client)).await,
-            ConnectionEnd::Reset => connection::reset(client),
+            ConnectionEnd::Linger => box_cold_future(lingering_close(client)).await,
+            ConnectionEnd::Reset => connection::close_with_reset(client),
             ConnectionEnd::NonHttp(early) => {
-                boxed_cold(connection::serve_tcp(
+                box_cold_future(connection::serve_tcp(
                     client, caller, &early, port, meter, shared,
                 ))
                 .await;
             }
             ConnectionEnd::Http2(early) => {
-                boxed_cold(h2::serve(client, early, caller, port, meter, shared)).await;
+                box_cold_future(h2::serve(client, early, caller, port, meter, shared)).await;
             }
         }
         return;
@@ -115,7 +117,7 @@ async fn serve_connection(
 }
 
 /// Boxes a future on a rare path, so that it does not enlarge the future of every connection.
-fn boxed_cold<'a, T>(
+fn box_cold_future<'a, T>(
     future: impl Future<Output = T> + Send + 'a,
 ) -> Pin<Box<dyn Future<Output = T> + Send + 'a>> {
     Box::pin(future)
@@ -123,12 +125,14 @@ fn boxed_cold<'a, T>(
 
 /// Closes the write half and reads the remaining input for a while: an immediate close would send a
 /// reset, which can discard data that the client has not read yet.
-async fn linger(mut client: TcpStream) {
+async fn lingering_close(mut client: TcpStream) {
     if SockRef::from(&client).shutdown(Shutdown::Write).is_err() {
         return;
     }
     let mut rest = vec![0; 16 * 1024];
-    let drain = async { while let Ok(Ok(1..)) = timeout(LINGER, client.read(&mut rest)).await {} };
+    let drain = async {
+        while let Ok(Ok(1..)) = timeout(LINGER_IDLE_TIMEOUT, client.read(&mut rest)).await {}
+    };
     // A client that still sends after that is cut off.
-    let _ = timeout(LINGER_MAX, drain).await;
+    let _ = timeout(LINGER_TOTAL_TIMEOUT, drain).await;
 }

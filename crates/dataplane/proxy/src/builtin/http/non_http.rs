@@ -12,8 +12,8 @@ use tokio::{net::TcpStream, time::timeout};
 use crate::builtin::{
     balance::SelectedEndpoint,
     client_wait::ClientWait,
-    link::{Link, Socket},
-    metrics::{call::Call, call_meter::Meter},
+    link::{ProxyStream, Socket},
+    metrics::{call::CallTracker, call_meter::CallMeter},
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{
@@ -44,11 +44,11 @@ pub(super) fn is_non_http(bytes: &[u8]) -> bool {
 
 /// Connects a silent client to an endpoint, and relays their bytes if the endpoint speaks first.
 /// Otherwise returns the client.
-pub(super) async fn serve_silent(
+pub(super) async fn serve_silent_client(
     client: TcpStream,
     caller: Caller,
     port: &ServedPort,
-    meter: &Meter,
+    meter: &CallMeter,
     shared: &ProxyState,
 ) -> Option<TcpStream> {
     let first = async {
@@ -56,14 +56,15 @@ pub(super) async fn serve_silent(
             biased;
             _ = client.readable() => None,
             () = shared.closing.cancelled() => None,
-            greeting = read_greeting(caller, port, shared) => greeting,
+            greeting = read_server_banner(caller, port, shared) => greeting,
         }
     };
     let greeting = timeout(shared.limits.client_timeout, first).await.ok()?;
     let Some((endpoint, selected, beginning)) = greeting else {
         return Some(client);
     };
-    let call = Call::connection(meter, shared.meters.instance_meter(selected.upstream()));
+    let call =
+        CallTracker::start_connection(meter, shared.meters.instance_meter(selected.upstream()));
     if !port.protocol.speaks_first.swap(true, Relaxed) {
         shared.status_changed.notify_one();
     }
@@ -78,13 +79,13 @@ pub(super) async fn serve_silent(
 
 /// Connects to an endpoint, and waits for it to speak first. Returns `None` if the connection fails
 /// or the endpoint sends HTTP.
-async fn read_greeting(
+async fn read_server_banner(
     caller: Caller,
     port: &ServedPort,
     shared: &ProxyState,
-) -> Option<(Link, SelectedEndpoint, Vec<u8>)> {
+) -> Option<(ProxyStream, SelectedEndpoint, Vec<u8>)> {
     let mut wait = ClientWait::for_connection();
-    let (endpoint, selected) = connection::connect(caller, &mut wait, port, shared)
+    let (endpoint, selected) = connection::connect_to_any_endpoint(caller, &mut wait, port, shared)
         .await
         .ok()?;
     let mut beginning = [0; HTTP_RESPONSE_PREFIX.len()];

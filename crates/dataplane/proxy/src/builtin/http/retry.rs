@@ -28,7 +28,7 @@ use crate::{
             affinity::{Affinity, RequestFields, Stickiness},
         },
         client_wait::{ClientWait, RetryDecision, RetryableFailure},
-        link::Link,
+        link::ProxyStream,
         proxy_state::ProxyState,
         served_port::ServedPort,
         tcp::connection,
@@ -96,9 +96,9 @@ impl Attempt<'_> {
     ///
     /// # Errors
     /// When the endpoint refuses, or does not accept in time.
-    pub(super) async fn dial(&self) -> io::Result<Link> {
+    pub(super) async fn dial(&self) -> io::Result<ProxyStream> {
         let unheard_max = Some(self.shared.limits.unheard_max);
-        connection::dial(&self.selected, self.port, self.shared, unheard_max).await
+        connection::dial_endpoint(&self.selected, self.port, self.shared, unheard_max).await
     }
 
     /// Records a failure on an HTTP/1.1 connection, which was opened for the request if it
@@ -108,7 +108,7 @@ impl Attempt<'_> {
         match failure {
             // The connection was closed while idle, which does not count against the endpoint.
             AttemptError::Unsent if !is_fresh => {
-                self.upstream().h1_pool.clear();
+                self.upstream().h1_pool.close_unauthenticated();
                 return AttemptError::Stale;
             }
             AttemptError::Vanished => pool.record_host_failure(&self.selected, Instant::now()),
@@ -134,7 +134,7 @@ struct StickyRequest {
 
 /// Retry state of one request, across all its attempts.
 #[derive(Debug)]
-pub(super) struct Attempts<'a> {
+pub(super) struct RetryState<'a> {
     pub(super) port: &'a ServedPort,
     shared: &'a ProxyState,
     pub(super) started: Instant,
@@ -159,7 +159,7 @@ pub(super) struct Attempts<'a> {
     pub(super) authenticated_upstream: Option<Arc<Upstream>>,
 }
 
-impl<'a> Attempts<'a> {
+impl<'a> RetryState<'a> {
     pub(super) fn new(
         port: &'a ServedPort,
         shared: &'a ProxyState,
@@ -198,11 +198,14 @@ impl<'a> Attempts<'a> {
         attempt: &Attempt<'_>,
     ) -> Option<[(&'static str, Cow<'static, str>); 2]> {
         let sticky = self.sticky.as_ref()?;
-        let (attributes, token) = (sticky.cookie_attributes?, attempt.upstream().token());
+        let (attributes, token) = (
+            sticky.cookie_attributes?,
+            attempt.upstream().instance_token(),
+        );
         if sticky.affinity == Some(Affinity::Instance(token)) {
             return None;
         }
-        let cookie = sticky.stickiness.cookie_for(token, attributes);
+        let cookie = sticky.stickiness.set_cookie_value(token, attributes);
         Some([
             // Keep shared caches from storing the cookie, which would pin all their users to one
             // instance.
@@ -215,7 +218,7 @@ impl<'a> Attempts<'a> {
     ///
     /// # Errors
     /// The error for the client when no endpoint is left, or the deadline has passed.
-    pub(super) fn next(&mut self) -> Result<Attempt<'a>, ProxyError> {
+    pub(super) fn next_attempt(&mut self) -> Result<Attempt<'a>, ProxyError> {
         let pool = &self.port.pool;
         let but_lost = [self.tried.as_slice(), &self.lost].concat();
         let bound = self
@@ -255,14 +258,15 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    /// Waits for an instance after this error of [`Self::next`], if the port expects one. Returns
-    /// whether to go on.
+    /// Waits for an instance after this error of [`Self::next_attempt`], if the port expects one.
+    /// Returns whether to go on.
     pub(super) async fn wait_for_instance(&mut self, error: &ProxyError) -> bool {
         let is_unsent = matches!(
             error,
             ProxyError::NoEndpoint | ProxyError::Unreachable { .. }
         );
-        (is_unsent || self.is_repeatable) && self.wait_after(RetryableFailure::NoEndpoint).await
+        (is_unsent || self.is_repeatable)
+            && self.wait_before_retry(RetryableFailure::NoEndpoint).await
     }
 
     /// Sleeps after a failed attempt if the request should wait for the endpoint's host. Returns
@@ -279,19 +283,19 @@ impl<'a> Attempts<'a> {
         };
         may_wait
             && self
-                .wait_after(RetryableFailure::SilentHost(&attempt.selected))
+                .wait_before_retry(RetryableFailure::SilentHost(&attempt.selected))
                 .await
     }
 
     /// Waits if that may help. Returns whether all endpoints get another attempt.
-    async fn wait_after(&mut self, failure: RetryableFailure<'_>) -> bool {
-        let decision = self.wait.decide(failure, Instant::now());
+    async fn wait_before_retry(&mut self, failure: RetryableFailure<'_>) -> bool {
+        let decision = self.wait.decide_retry(failure, Instant::now());
         if let (RetryableFailure::SilentHost(selected), RetryDecision::RetryAfterPause) =
             (failure, decision)
         {
             // Drop the pooled connections. A new connect shows whether the host is back, without
             // the risk of losing the request.
-            selected.upstream().h1_pool.clear();
+            selected.upstream().h1_pool.close_unauthenticated();
             self.lost.clear();
         }
         if !decision.wait(&self.port.availability_tx).await {
@@ -340,7 +344,7 @@ impl<'a> Attempts<'a> {
             AttemptError::Lost | AttemptError::Vanished => {
                 upstream.requests.record_failure();
                 // Idle connections to the same endpoint are probably lost, too.
-                upstream.h1_pool.clear();
+                upstream.h1_pool.close_unauthenticated();
                 let is_final = if matches!(failure, AttemptError::Vanished) {
                     // Several hosts can go down together, so every endpoint is tried.
                     self.is_last_resort
@@ -399,12 +403,13 @@ mod tests {
     fn failures(failure: impl Fn() -> AttemptError) -> (Vec<u8>, ProxyError) {
         let port = ServedPort::new(([127, 0, 0, 1], 80).into());
         let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);
-        port.pool.replace(&(1..=4).map(endpoint).collect());
+        port.pool
+            .replace_endpoints(&(1..=4).map(endpoint).collect());
         let shared = ProxyState::new(&Options::default(), 1024);
-        let mut attempts = Attempts::new(&port, &shared, Instant::now(), true);
+        let mut attempts = RetryState::new(&port, &shared, Instant::now(), true);
         let mut hosts = Vec::new();
         loop {
-            let attempt = match attempts.next() {
+            let attempt = match attempts.next_attempt() {
                 Ok(attempt) => attempt,
                 Err(error) => return (hosts, error),
             };

@@ -18,7 +18,7 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 use super::{
-    LINGER_MAX,
+    LINGER_TOTAL_TIMEOUT,
     error_responses::ProxyError,
     retry::{Attempt, AttemptError},
 };
@@ -26,11 +26,11 @@ use crate::builtin::{limits::Limits, tcp::copy::CopyError};
 
 /// Time after a response during which socket buffers may absorb data that the endpoint does not
 /// read.
-const BUFFERING_TIME: Duration = Duration::from_millis(250);
-/// If an endpoint reads this many bytes after `BUFFERING_TIME`, it evidently wants the body, and
-/// closing the connection early counts as a failure. Servers that only discard a body read less
-/// before they close: Go's up to 256 KiB, the JDK's 64 KiB.
-const READING_BYTES_MIN: u64 = 1 << 20;
+const SOCKET_BUFFER_FILL_TIME: Duration = Duration::from_millis(250);
+/// If an endpoint reads this many bytes after `SOCKET_BUFFER_FILL_TIME`, it evidently wants the
+/// body, and closing the connection early counts as a failure. Servers that only discard a body
+/// read less before they close: Go's up to 256 KiB, the JDK's 64 KiB.
+const WANTED_BODY_BYTES_MIN: u64 = 1 << 20;
 
 /// How long an accepted upload may stall before a warning is logged. The upload is not aborted,
 /// since an endpoint that never reads it looks like one that is busy.
@@ -49,7 +49,7 @@ pub(super) fn stall_timeout(status: u16, limits: &Limits) -> Duration {
     if is_success(status) {
         limits.idle_timeout
     } else {
-        LINGER_MAX
+        LINGER_TOTAL_TIMEOUT
     }
 }
 
@@ -94,11 +94,11 @@ impl<'a> Upload<'a> {
     ) -> Poll<Result<T, AttemptError>> {
         let had_ended = self.progress.has_ended();
         if !had_ended {
-            self.advance(cx)?;
+            self.poll_sending(cx)?;
         }
         let polled = work(cx);
         if had_ended && polled.is_pending() {
-            self.advance(cx)?;
+            self.poll_sending(cx)?;
         }
         polled
     }
@@ -132,7 +132,7 @@ impl<'a> Upload<'a> {
         let mut should_warn = is_success(status);
         let (mut sent_bytes, mut read_bytes) = (progress.sent_bytes(), 0);
         let sending = poll_fn(|cx| {
-            self.advance(cx)?;
+            self.poll_sending(cx)?;
             if progress.has_ended() {
                 return Poll::Ready(Ok(()));
             }
@@ -140,7 +140,7 @@ impl<'a> Upload<'a> {
             if new_bytes > 0 {
                 let now = Instant::now();
                 sent_bytes += new_bytes;
-                if now - responded >= BUFFERING_TIME {
+                if now - responded >= SOCKET_BUFFER_FILL_TIME {
                     read_bytes += new_bytes;
                 }
                 pause.as_mut().reset(now + pause_max);
@@ -170,7 +170,7 @@ impl<'a> Upload<'a> {
                 attempt
                     .port
                     .log_incomplete_upload(attempt.selected.destination());
-                match read_bytes < READING_BYTES_MIN {
+                match read_bytes < WANTED_BODY_BYTES_MIN {
                     true => UploadEnd::Declined,
                     false => UploadEnd::Lost,
                 }
@@ -178,7 +178,7 @@ impl<'a> Upload<'a> {
         }
     }
 
-    fn advance(&mut self, cx: &mut Context<'_>) -> Result<(), AttemptError> {
+    fn poll_sending(&mut self, cx: &mut Context<'_>) -> Result<(), AttemptError> {
         if let Some(sending) = &mut self.sending
             && let Poll::Ready(outcome) = sending.as_mut().poll(cx)
         {
@@ -232,7 +232,7 @@ impl UploadProgress {
 
     /// Records that the endpoint will close the connection or the stream, and so may not read all
     /// of the body.
-    pub(super) fn record_closing(&self) {
+    pub(super) fn record_endpoint_closing(&self) {
         self.may_be_declined.store(true, Relaxed);
     }
 
@@ -241,7 +241,7 @@ impl UploadProgress {
     /// # Errors
     /// When the client aborted the upload. A write error is not reported, since an endpoint that
     /// accepts no more data may still respond with the reason.
-    pub(super) fn end(&self, outcome: Result<(), CopyError>) -> Result<(), AttemptError> {
+    pub(super) fn record_end(&self, outcome: Result<(), CopyError>) -> Result<(), AttemptError> {
         self.has_ended.store(true, Relaxed);
         self.is_whole.store(outcome.is_ok(), Relaxed);
         match outcome {

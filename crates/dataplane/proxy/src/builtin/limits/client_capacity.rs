@@ -12,38 +12,38 @@ use std::sync::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Descriptors reserved for the runtime, the logs and the control socket.
-const RESERVED: usize = 32;
+const RESERVED_DESCRIPTORS: usize = 32;
 /// One in this many descriptors is set aside for splice pipes, and as many again for idle
 /// connections to endpoints.
-const SPARE_SHARE: usize = 16;
+const SPARE_DESCRIPTORS_DIVISOR: usize = 16;
 /// Idle UDP sessions are evicted early to keep one in this many permits free.
-const FREE_SHARE: usize = 8;
+const FREE_PERMITS_DIVISOR: usize = 8;
 /// At most one in this many permits may be used for additional connections of HTTP/2 clients.
-const EXTRA_CONNECTION_SHARE: usize = 2;
+const EXTRA_CONNECTION_PERMITS_DIVISOR: usize = 2;
 
 /// Maximum number of splice pipes for a process with this descriptor limit. A pipe takes two
 /// descriptors.
 #[cfg(target_os = "linux")]
 pub(in crate::builtin) fn pipes_max(descriptors: usize) -> usize {
-    descriptors / SPARE_SHARE / 2
+    descriptors / SPARE_DESCRIPTORS_DIVISOR / 2
 }
 
 /// Maximum number of idle tunnel connections in each direction. They count against the share of
 /// descriptors for idle connections.
 pub(in crate::builtin) fn idle_tunnels_max(descriptors: usize) -> usize {
-    descriptors / SPARE_SHARE / 2
+    descriptors / SPARE_DESCRIPTORS_DIVISOR / 2
 }
 
 /// Maximum number of concurrent inbound tunnel handshakes. Each host may run 64, and each handshake
 /// takes about 20 kB.
 pub(in crate::builtin) fn handshakes_max(descriptors: usize) -> usize {
-    (descriptors / SPARE_SHARE).clamp(256, 4096)
+    (descriptors / SPARE_DESCRIPTORS_DIVISOR).clamp(256, 4096)
 }
 
 /// Maximum number of clients for this descriptor limit and number of open ports. A port takes two
 /// descriptors: its socket, and one accepted client that waits for a permit.
 fn clients_max(descriptors: usize, ports: usize) -> usize {
-    let others = RESERVED + 2 * (descriptors / SPARE_SHARE + ports);
+    let others = RESERVED_DESCRIPTORS + 2 * (descriptors / SPARE_DESCRIPTORS_DIVISOR + ports);
     let left = descriptors.saturating_sub(others) / 2;
     left.max(descriptors / 8).max(1)
 }
@@ -82,11 +82,11 @@ impl ClientCapacity {
     /// later calls. Only one task may call this.
     pub(in crate::builtin) fn adjust_for_ports(&self, ports: usize) {
         let wanted = clients_max(self.descriptors, ports).min(self.configured);
-        resize(&self.permits, &self.size, wanted);
-        resize(
+        resize_semaphore(&self.permits, &self.size, wanted);
+        resize_semaphore(
             &self.extra_connections,
             &self.extra_connections_size,
-            wanted / EXTRA_CONNECTION_SHARE,
+            wanted / EXTRA_CONNECTION_PERMITS_DIVISOR,
         );
     }
 
@@ -102,23 +102,24 @@ impl ClientCapacity {
     }
 
     /// Number of clients served at a time.
-    pub(in crate::builtin) fn max(&self) -> usize {
+    pub(in crate::builtin) fn max_clients(&self) -> usize {
         self.size.load(Relaxed)
     }
 
     /// Returns whether few permits are free.
-    pub(in crate::builtin) fn is_scarce(&self) -> bool {
-        self.permits.available_permits() <= self.max() / FREE_SHARE
+    pub(in crate::builtin) fn is_nearly_full(&self) -> bool {
+        self.permits.available_permits() <= self.max_clients() / FREE_PERMITS_DIVISOR
     }
 
     /// Number of clients served now.
     pub(in crate::builtin) fn in_use(&self) -> usize {
-        self.max().saturating_sub(self.permits.available_permits())
+        self.max_clients()
+            .saturating_sub(self.permits.available_permits())
     }
 }
 
 /// Adds or withdraws permits to reach `wanted`. `size` tracks the current total.
-fn resize(permits: &Semaphore, size: &AtomicUsize, wanted: usize) {
+fn resize_semaphore(permits: &Semaphore, size: &AtomicUsize, wanted: usize) {
     let current = size.load(Relaxed);
     if wanted > current {
         size.store(wanted, Relaxed);
@@ -152,15 +153,15 @@ mod tests {
     #[test]
     fn permits_in_use_are_withdrawn_after_their_release() {
         let capacity = ClientCapacity::new(1024, 65_536);
-        assert_eq!((capacity.max(), capacity.in_use()), (432, 0));
+        assert_eq!((capacity.max_clients(), capacity.in_use()), (432, 0));
         let used = capacity.permits.try_acquire_many(400).unwrap();
         capacity.adjust_for_ports(200);
-        assert_eq!((capacity.max(), capacity.in_use()), (400, 400));
+        assert_eq!((capacity.max_clients(), capacity.in_use()), (400, 400));
         drop(used);
         capacity.adjust_for_ports(200);
-        assert_eq!((capacity.max(), capacity.in_use()), (232, 0));
+        assert_eq!((capacity.max_clients(), capacity.in_use()), (232, 0));
         capacity.adjust_for_ports(0);
         assert_eq!(capacity.permits.available_permits(), 432);
-        assert_eq!(ClientCapacity::new(1024, 2).max(), 2);
+        assert_eq!(ClientCapacity::new(1024, 2).max_clients(), 2);
     }
 }

@@ -33,7 +33,8 @@ pub(in crate::builtin) struct EphemeralPortCache(Mutex<(Instant, Arc<PortRange>)
 
 impl EphemeralPortCache {
     pub(in crate::builtin) fn new() -> Self {
-        let range = PortRange::read().unwrap_or_else(|| PortRange::new(DEFAULT_RANGE, &[]));
+        let range =
+            PortRange::read_from_system().unwrap_or_else(|| PortRange::new(DEFAULT_RANGE, &[]));
         Self(Mutex::new((Instant::now(), Arc::new(range))))
     }
 
@@ -41,7 +42,7 @@ impl EphemeralPortCache {
         let (read_at, range) = &mut *lock(&self.0);
         if now.saturating_duration_since(*read_at) >= CACHE_TTL {
             *read_at = now;
-            if let Some(current) = PortRange::read() {
+            if let Some(current) = PortRange::read_from_system() {
                 *range = Arc::new(current);
             }
         }
@@ -61,7 +62,7 @@ impl PortRange {
         }
     }
 
-    fn read() -> Option<Self> {
+    fn read_from_system() -> Option<Self> {
         let read = |name| fs::read_to_string(format!("/proc/sys/net/ipv4/ip_local_{name}")).ok();
         Self::parse(&read("port_range")?, &read("reserved_ports")?)
     }

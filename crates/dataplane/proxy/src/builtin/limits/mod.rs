@@ -54,7 +54,8 @@ pub struct Limits {
     pub response_timeout: Duration,
     /// How long an endpoint's host may leave a request that cannot be retried unacknowledged; 18 s.
     /// Retransmission intervals double, so an outage of 8 s can delay the acknowledgement by twice
-    /// that. A request that can be retried fails earlier: see `socket_options::watch_host`.
+    /// that. A request that can be retried fails earlier: see
+    /// `socket_options::enable_fast_host_loss_detection`.
     pub unheard_max: Duration,
     /// Time limit for a client to send the head of a request; 60 s.
     pub client_timeout: Duration,

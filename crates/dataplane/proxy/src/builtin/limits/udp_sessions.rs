@@ -22,9 +22,9 @@ use super::{client_capacity::ClientCapacity, ephemeral_ports::PortRange};
 use crate::{builtin::cancel_flag::CancelFlag, lock};
 
 /// UDP sessions may use one in this many client permits and ephemeral ports.
-const SHARE: usize = 2;
+const SESSION_LIMIT_DIVISOR: usize = 2;
 /// One in this many sessions is evicted when the host cannot provide a socket for a new one.
-const SHED_SHARE: usize = 8;
+const EVICTION_BATCH_DIVISOR: usize = 8;
 
 #[derive(Debug)]
 pub(in crate::builtin) struct SessionBudget {
@@ -80,13 +80,13 @@ impl SessionBudget {
         ports: &PortRange,
         now: Instant,
     ) -> Option<SessionSlot> {
-        let count_max = (capacity.max().min(ports.count) / SHARE).max(1);
+        let count_max = (capacity.max_clients().min(ports.count) / SESSION_LIMIT_DIVISOR).max(1);
         let mut table = lock(&self.table);
         let free = (table.count < count_max).then(|| capacity.permits.clone().try_acquire_owned());
         // Take the evicted session's permit at once. A permit covers two descriptors, so it does no
         // harm that the old socket closes a moment later.
         let permit = free.and_then(Result::ok).or_else(|| table.evict())?;
-        let (time, number) = (self.time(now), table.next_number);
+        let (time, number) = (self.micros_since_start(now), table.next_number);
         let usage = Arc::new(SessionActivity {
             last_used: time.into(),
             indexed_at: time.into(),
@@ -106,9 +106,9 @@ impl SessionBudget {
 
     /// Evicts some sessions, for when other processes have left fewer sockets than the budget
     /// allows.
-    pub(in crate::builtin) fn shed(&self) {
+    pub(in crate::builtin) fn evict_batch(&self) {
         let mut table = lock(&self.table);
-        for _ in 0..table.count.div_ceil(SHED_SHARE) {
+        for _ in 0..table.count.div_ceil(EVICTION_BATCH_DIVISOR) {
             table.evict();
         }
     }
@@ -120,7 +120,10 @@ impl SessionBudget {
         };
         let mut table = lock(&self.table);
         for address in Vec::from_iter(table.groups.keys().copied()) {
-            while table.evict_oldest(address, self.time(limit)).is_some() {}
+            while table
+                .evict_oldest(address, self.micros_since_start(limit))
+                .is_some()
+            {}
         }
     }
 
@@ -128,7 +131,7 @@ impl SessionBudget {
         lock(&self.table).evicted_total
     }
 
-    fn time(&self, now: Instant) -> u64 {
+    fn micros_since_start(&self, now: Instant) -> u64 {
         let elapsed = now.saturating_duration_since(self.start);
         u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
     }
@@ -180,17 +183,19 @@ impl SessionTable {
 impl SessionSlot {
     /// Records a datagram.
     pub(in crate::builtin) fn touch(&self, now: Instant) {
-        self.usage.last_used.store(self.budget.time(now), Relaxed);
+        self.usage
+            .last_used
+            .store(self.budget.micros_since_start(now), Relaxed);
     }
 
     /// Time without a datagram.
-    pub(in crate::builtin) fn idle(&self, now: Instant) -> Duration {
+    pub(in crate::builtin) fn idle_time(&self, now: Instant) -> Duration {
         let used = self.usage.last_used.load(Relaxed);
-        Duration::from_micros(self.budget.time(now).saturating_sub(used))
+        Duration::from_micros(self.budget.micros_since_start(now).saturating_sub(used))
     }
 
     /// Returns the flag that is set on eviction, upon which the session must close its socket.
-    pub(in crate::builtin) fn evicted(&self) -> &CancelFlag {
+    pub(in crate::builtin) fn eviction_flag(&self) -> &CancelFlag {
         &self.usage.evicted
     }
 
@@ -243,7 +248,7 @@ mod tests {
     }
 
     fn evicted<const N: usize>(seats: [&SessionSlot; N]) -> [bool; N] {
-        seats.map(|seat| seat.evicted().is_cancelled())
+        seats.map(|seat| seat.eviction_flag().is_cancelled())
     }
 
     #[test]

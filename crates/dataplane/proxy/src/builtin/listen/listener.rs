@@ -25,7 +25,9 @@ use crate::{
         http,
         proxy_state::{ProxyState, acquire_client_permit},
         served_port::ServedPort,
-        tcp::connection::{Caller, ConnectionGuard, admit, reset, serve_tcp},
+        tcp::connection::{
+            Caller, ConnectionGuard, admit_private_client, close_with_reset, serve_tcp,
+        },
         udp::ServiceSocket,
     },
     client_acl::ClientAddress,
@@ -34,7 +36,7 @@ use crate::{
 
 /// Listen backlog: the maximum number of established connections that wait to be accepted. The
 /// kernel caps it at its own limit.
-pub(in crate::builtin) const BACKLOG: i32 = 4096;
+pub(in crate::builtin) const LISTEN_BACKLOG: i32 = 4096;
 
 /// Open socket of a ServicePort.
 #[derive(Debug, Clone)]
@@ -75,7 +77,7 @@ impl Listener {
         port: &Arc<ServedPort>,
         shared: &Arc<ProxyState>,
     ) -> Self {
-        let mut listener = Self::paused(socket, intake, port, shared);
+        let mut listener = Self::new_paused(socket, intake, port, shared);
         listener.resume();
         listener
     }
@@ -88,12 +90,12 @@ impl Listener {
         shared: &Arc<ProxyState>,
         tether: &ConnectionGroup,
     ) -> Self {
-        let mut listener = Self::paused(socket, Intake::Direct, port, shared);
+        let mut listener = Self::new_paused(socket, Intake::Direct, port, shared);
         listener.clients.tether = Some(tether.clone());
         listener
     }
 
-    fn paused(
+    fn new_paused(
         socket: OpenSocket,
         intake: Intake,
         port: &Arc<ServedPort>,
@@ -152,11 +154,11 @@ impl Listener {
 }
 
 /// Closes listeners, and returns when their port numbers are free again.
-pub(in crate::builtin) async fn close(listeners: impl IntoIterator<Item = Listener>) {
+pub(in crate::builtin) async fn close_listeners(listeners: impl IntoIterator<Item = Listener>) {
     for mut listener in listeners {
         listener.pause().await;
         match &listener.socket {
-            OpenSocket::Tcp(socket) => listener.clients.accept_waiting(socket),
+            OpenSocket::Tcp(socket) => listener.clients.accept_queued_clients(socket),
             OpenSocket::Udp(socket) if listener.intake == Intake::Direct => socket.allow_rebind(),
             OpenSocket::Udp(_) => {}
         }
@@ -179,7 +181,7 @@ pub(in crate::builtin) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
         SockRef::from(&socket).set_only_v6(false)?;
     }
     socket.bind(address)?;
-    socket.listen(BACKLOG.cast_unsigned())
+    socket.listen(LISTEN_BACKLOG.cast_unsigned())
 }
 
 /// Whether a TCP socket is bound to this port on `0.0.0.0` or `::`. On macOS, `SO_REUSEADDR` would
@@ -196,7 +198,9 @@ fn is_bound_on_wildcard(port: u16) -> bool {
         || is_in_use(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
 }
 
-pub(in crate::builtin) fn adopt(listener: std::net::TcpListener) -> Option<TcpListener> {
+pub(in crate::builtin) fn register_with_tokio(
+    listener: std::net::TcpListener,
+) -> Option<TcpListener> {
     listener.set_nonblocking(true).ok()?;
     TcpListener::from_std(listener).ok()
 }
@@ -292,8 +296,8 @@ impl ClientAcceptor {
 
     /// Accepts the connections in the listen queue, since closing the socket would reset them.
     /// Calls `accept` directly, because tokio may not have noticed the latest ones yet.
-    fn accept_waiting(&self, socket: &TcpListener) {
-        for _ in 0..BACKLOG {
+    fn accept_queued_clients(&self, socket: &TcpListener) {
+        for _ in 0..LISTEN_BACKLOG {
             let Some(client) = accept_now(socket) else {
                 break;
             };
@@ -306,7 +310,7 @@ impl ClientAcceptor {
         // that connected to that number directly, or that was meant for another socket which has
         // since closed.
         if self.intake == Intake::Steered && client.0.local_addr().ok() != Some(self.port.address) {
-            return reset(client.0);
+            return close_with_reset(client.0);
         }
         let connection = start_connection(client, &self.port, &self.shared, permit);
         if let (Some(tether), Some(connection)) = (&self.tether, connection) {
@@ -336,8 +340,8 @@ fn start_connection(
         address,
         arrival: None,
     };
-    if is_private && !admit(origin, port, shared) {
-        reset(client);
+    if is_private && !admit_private_client(origin, port, shared) {
+        close_with_reset(client);
         return None;
     }
     let caller = Caller {
@@ -345,7 +349,9 @@ fn start_connection(
         is_admitted: is_private,
     };
     port.counts.total.fetch_add(1, Relaxed);
-    let meter = shared.meters.open(port, Protocol::Tcp, address);
+    let meter = shared
+        .meters
+        .meter_for_connection(port, Protocol::Tcp, address);
     let open = ConnectionGuard::new(port.clone(), meter, permit);
     let tasks = &shared.connections;
     let port = port.clone();

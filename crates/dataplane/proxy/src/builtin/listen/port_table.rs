@@ -29,10 +29,10 @@ use crate::builtin::{
 /// How long the proxy keeps a port after its route is removed. Meanwhile it responds with 503, or
 /// refuses clients in tcp mode. Usually the service is just restarting, and a local process on the
 /// same port number must not get its clients.
-const VACANT_HOLD: Duration = Duration::from_secs(60);
+const VACANT_PORT_HOLD_TIME: Duration = Duration::from_secs(60);
 /// Time for the TCP handshakes in progress on a socket to finish, after the kernel has switched to
 /// another socket.
-const HANDSHAKE_GRACE: Duration = Duration::from_millis(20);
+const TCP_HANDSHAKE_GRACE: Duration = Duration::from_millis(20);
 
 /// Open sockets by ServicePort.
 #[derive(Debug, Default)]
@@ -97,7 +97,7 @@ impl PortEntry {
     /// Returns the status; `None` for a port that another data plane serves.
     pub(in crate::builtin) fn status(&self, now: Instant) -> Option<PortStatus> {
         let intake = self.listener.as_ref().map(|listener| listener.intake);
-        (!self.is_external()).then(|| PortStatus {
+        (!self.is_served_by_other_plane()).then(|| PortStatus {
             listen: self.state.clone(),
             redirected: matches!(intake, Some(Intake::Redirected | Intake::Steered)),
             steered: intake == Some(Intake::Steered),
@@ -115,7 +115,7 @@ impl PortEntry {
                     || self.is_secondary_taken() != published.is_twin_taken
                     || self.port.has_changed(published)
             }
-            None => !self.is_external(),
+            None => !self.is_served_by_other_plane(),
         }
     }
 
@@ -130,13 +130,13 @@ impl PortEntry {
         matches!(self.twin, SecondaryListener::Taken)
     }
 
-    fn is_external(&self) -> bool {
+    fn is_served_by_other_plane(&self) -> bool {
         self.placement == PortPlacement::External
     }
 
     /// Whether the last attempt to open a socket has failed.
     fn needs_socket(&self) -> bool {
-        self.listener.is_none() && self.placement.preferred().is_some()
+        self.listener.is_none() && self.placement.preferred_interception().is_some()
     }
 }
 
@@ -165,9 +165,12 @@ impl PortTable {
     }
 
     /// Number of file descriptors that the ports take.
-    pub(in crate::builtin) fn descriptors(&self) -> usize {
-        let served = self.entries.values().filter(|entry| !entry.is_external());
-        served.count() + self.opener.descriptors()
+    pub(in crate::builtin) fn descriptor_count(&self) -> usize {
+        let served = self
+            .entries
+            .values()
+            .filter(|entry| !entry.is_served_by_other_plane());
+        served.count() + self.opener.extra_descriptor_count()
     }
 
     /// Waits until a process has changed nf_tables, which calls for a [check](Self::check). Cancel
@@ -177,7 +180,7 @@ impl PortTable {
     }
 
     /// Whether a port waits for another attempt to open it.
-    pub(in crate::builtin) fn has_failure(&self) -> bool {
+    pub(in crate::builtin) fn has_failed_port(&self) -> bool {
         self.entries.values().any(PortEntry::needs_socket)
     }
 
@@ -225,9 +228,9 @@ impl PortTable {
     }
 
     /// Retries ports that did not open, closes those that have been without a route for
-    /// [`VACANT_HOLD`], and repairs the redirections after changes by other programs.
-    pub(in crate::builtin) async fn check(&mut self, now: Instant) {
-        let is_over = |since| now.saturating_duration_since(since) >= VACANT_HOLD;
+    /// [`VACANT_PORT_HOLD_TIME`], and repairs the redirections after changes by other programs.
+    pub(in crate::builtin) async fn run_maintenance(&mut self, now: Instant) {
+        let is_over = |since| now.saturating_duration_since(since) >= VACANT_PORT_HOLD_TIME;
         let (mut failed, mut gone) = (Vec::new(), BTreeSet::new());
         for (key, entry) in &mut self.entries {
             drop(entry.listener.take_if(|listener| listener.has_ended()));
@@ -242,8 +245,8 @@ impl PortTable {
         if !failed.is_empty() || !gone.is_empty() || self.held.len() < count_before {
             self.reconcile_sockets(&failed, &gone).await;
         }
-        self.opener.check();
-        self.report_redirects();
+        self.opener.repair_steering_and_redirects();
+        self.report_redirect_failures();
     }
 
     /// Sets the route of a port. Returns whether its socket may have to change.
@@ -257,7 +260,7 @@ impl PortTable {
         self.held.remove(&key);
         let port = Arc::new(ServedPort::new(SocketAddr::new(self.bind, key.1)));
         port.apply_route(route);
-        let listener = self.inherit(key, &port);
+        let listener = self.adopt_inherited_socket(key, &port);
         let entry = PortEntry {
             port,
             placement,
@@ -278,7 +281,7 @@ impl PortTable {
         // Clear the endpoints of HTTP and UDP ports only. In tcp mode, connections in the listen
         // queue still need an endpoint.
         if is_http || key.0 == Protocol::Udp {
-            entry.port.vacate(Instant::now());
+            entry.port.remove_route(Instant::now());
         }
         if !is_http {
             self.held.insert(key, (entry.placement, Instant::now()));
@@ -287,15 +290,19 @@ impl PortTable {
     }
 
     /// Starts to serve the predecessor's socket for a port, if there is one.
-    fn inherit(&mut self, (protocol, number): PortKey, port: &Arc<ServedPort>) -> Option<Listener> {
+    fn adopt_inherited_socket(
+        &mut self,
+        (protocol, number): PortKey,
+        port: &Arc<ServedPort>,
+    ) -> Option<Listener> {
         let socket = match protocol {
-            Protocol::Tcp => OpenSocket::Tcp(Arc::new(listener::adopt(
+            Protocol::Tcp => OpenSocket::Tcp(Arc::new(listener::register_with_tokio(
                 self.inherited.tcp.remove(&number)?,
             )?)),
             Protocol::Udp => {
                 let socket = self.inherited.udp.remove(&number);
                 let socket = socket.or_else(|| self.inherited.redirected_udp.remove(&number))?;
-                OpenSocket::Udp(Arc::new(ServiceSocket::adopt(socket).ok()?))
+                OpenSocket::Udp(Arc::new(ServiceSocket::from_std(socket).ok()?))
             }
         };
         let intake = match socket.local_port() == number {
@@ -328,7 +335,7 @@ impl PortTable {
                 closed.push(entry.port);
             }
         }
-        self.sync_kernel();
+        self.sync_steering_and_redirects();
         let mut has_steering_changed = false;
         for (key, listener) in &replaced {
             if listener.intake == Intake::Steered {
@@ -337,17 +344,17 @@ impl PortTable {
             let successor = self.entries.get(key);
             has_steering_changed |= successor.is_some_and(|entry| match entry.placement {
                 PortPlacement::External => listener.intake == Intake::Steered,
-                placement => placement.preferred() == Some(Intake::Steered),
+                placement => placement.preferred_interception() == Some(Intake::Steered),
             });
         }
         // Wait for TCP handshakes in progress only if BPF steering has changed. Otherwise close at
         // once, since a container that is about to start may need the port number.
         if has_steering_changed {
-            tokio::time::sleep(HANDSHAKE_GRACE).await;
+            tokio::time::sleep(TCP_HANDSHAKE_GRACE).await;
         }
-        listener::close(replaced.into_iter().map(|(_, listener)| listener)).await;
+        listener::close_listeners(replaced.into_iter().map(|(_, listener)| listener)).await;
         for port in closed {
-            port.retire();
+            port.close_permanently();
         }
     }
 
@@ -402,7 +409,7 @@ impl PortTable {
         None
     }
 
-    fn sync_kernel(&mut self) {
+    fn sync_steering_and_redirects(&mut self) {
         let mut ports = Vec::new();
         for (key, entry) in &self.entries {
             if let Some(listener) = &entry.listener {
@@ -418,13 +425,13 @@ impl PortTable {
         for (key, placement) in self.vacant.iter().chain(unnamed) {
             ports.push((*key, *placement, PortTarget::Vacant));
         }
-        self.opener.sync_kernel(&ports);
-        self.report_redirects();
+        self.opener.sync_steering_and_redirects(&ports);
+        self.report_redirect_failures();
     }
 
     /// Marks the redirected ports as failed while no packet reaches them.
-    fn report_redirects(&mut self) {
-        let fault = self.opener.redirects.fault();
+    fn report_redirect_failures(&mut self) {
+        let fault = self.opener.redirects.failure_reason();
         for entry in self.entries.values_mut() {
             let listener = entry.listener.as_ref();
             if listener.is_some_and(|listener| listener.intake == Intake::Redirected) {
@@ -475,12 +482,12 @@ impl PortTable {
     /// Removes this proxy's nftables redirects, so that clients reach the next proxy even if that
     /// has no redirect table.
     pub(in crate::builtin) async fn release_redirects(&mut self) {
-        self.opener.redirects.release().await;
+        self.opener.redirects.clear_redirects().await;
     }
 
     /// Closes all ports. UDP sockets stay open for replies.
     pub(in crate::builtin) async fn close_all(&mut self) {
-        self.opener.end_steering();
+        self.opener.detach_steering();
         let (mut listeners, mut ports) = (Vec::new(), Vec::new());
         for mut entry in std::mem::take(&mut self.entries).into_values() {
             let replying = entry
@@ -495,23 +502,23 @@ impl PortTable {
             .iter()
             .any(|listener| listener.intake != Intake::Direct)
         {
-            tokio::time::sleep(HANDSHAKE_GRACE).await;
+            tokio::time::sleep(TCP_HANDSHAKE_GRACE).await;
         }
-        listener::close(listeners).await;
+        listener::close_listeners(listeners).await;
         for port in ports {
-            port.retire();
+            port.close_permanently();
         }
     }
 
     /// Closes the UDP sockets whose last session has ended, so that a container can publish their
     /// port numbers.
-    pub(in crate::builtin) fn close_unused(&mut self) {
+    pub(in crate::builtin) fn close_unused_udp_sockets(&mut self) {
         self.replying
             .retain(|(port, _)| port.counts.open.load(Relaxed) > 0);
     }
 
     /// Removes the nftables tables. Call it last: NATed connections need them until they close.
-    pub(in crate::builtin) async fn remove_tables(&mut self) {
-        self.opener.redirects.remove().await;
+    pub(in crate::builtin) async fn remove_nft_tables(&mut self) {
+        self.opener.redirects.remove_table().await;
     }
 }

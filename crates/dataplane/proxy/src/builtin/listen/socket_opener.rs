@@ -15,7 +15,7 @@ use catalog::Protocol;
 use routes::{Intake, PortKey, PortPlacement};
 use tracing::{debug, warn};
 
-use super::listener::{self, BACKLOG, OpenSocket};
+use super::listener::{self, LISTEN_BACKLOG, OpenSocket};
 #[cfg(not(target_os = "linux"))]
 use crate::builtin::non_linux::{Redirects, Steering};
 use crate::builtin::{ListenError, udp::ServiceSocket};
@@ -23,7 +23,7 @@ use crate::builtin::{ListenError, udp::ServiceSocket};
 use crate::{nft::redirects::Redirects, steering::Steering};
 
 /// Redirect target that makes the kernel refuse clients, since no socket can be bound to port 0.
-const REFUSING_PORT: u16 = 0;
+const REFUSE_REDIRECT_PORT: u16 = 0;
 
 /// Opens the sockets of ServicePorts, and sets up steering and redirects for them in the kernel.
 #[derive(Debug)]
@@ -67,13 +67,16 @@ impl SocketOpener {
 
     /// Returns the interception mode for a port; `None` if it gets no socket.
     pub(super) fn interception_mode(&mut self, placement: PortPlacement) -> Option<Intake> {
-        match placement.preferred() {
-            Some(Intake::Steered) if self.steering().is_none() => placement.fallback(),
+        match placement.preferred_interception() {
+            Some(Intake::Steered) if self.get_or_attach_steering().is_none() => {
+                placement.fallback_interception()
+            }
             preferred => preferred,
         }
     }
 
-    /// Opens a socket. A redirected one gets its clients with the next [`Self::sync_kernel`].
+    /// Opens a socket. A redirected one gets its clients with the next
+    /// [`Self::sync_steering_and_redirects`].
     pub(super) fn open(
         &mut self,
         port: PortKey,
@@ -89,9 +92,9 @@ impl SocketOpener {
                 self.bind(protocol, former)
                     .or_else(|_| self.bind(protocol, 0))
             }
-            Intake::Steered => match self.steering() {
+            Intake::Steered => match self.get_or_attach_steering() {
                 Some(steering) => steering
-                    .listen(number, BACKLOG)
+                    .listen(number, LISTEN_BACKLOG)
                     .map(Arc::new)
                     .map(OpenSocket::Tcp),
                 None => Err(io::ErrorKind::Unsupported.into()),
@@ -103,13 +106,16 @@ impl SocketOpener {
     /// Gives no further connections to the steered socket of a port.
     pub(super) fn stop_steering(&mut self, number: u16) {
         if let SteeringState::Attached(steering) = &mut self.steering {
-            steering.release(number);
+            steering.stop_steering_port(number);
         }
     }
 
     /// Configures steering and redirects for all ports at once: a commit for each would take
     /// seconds for a range of ports.
-    pub(super) fn sync_kernel(&mut self, ports: &[(PortKey, PortPlacement, PortTarget)]) {
+    pub(super) fn sync_steering_and_redirects(
+        &mut self,
+        ports: &[(PortKey, PortPlacement, PortTarget)],
+    ) {
         let mut targets = BTreeMap::new();
         let (mut steered, mut refused) = (BTreeSet::new(), BTreeSet::new());
         let mut needs_table = false;
@@ -134,49 +140,49 @@ impl SocketOpener {
                         refused.insert(port.1);
                         port.1
                     }
-                    Some(Intake::Redirected) => REFUSING_PORT,
+                    Some(Intake::Redirected) => REFUSE_REDIRECT_PORT,
                     Some(Intake::Direct) | None => continue,
                 },
             };
             targets.insert(port, target);
-            needs_table |= placement.fallback() == Some(Intake::Redirected);
+            needs_table |= placement.fallback_interception() == Some(Intake::Redirected);
         }
         if let SteeringState::Attached(steering) = &mut self.steering {
-            steering.mark();
-            if let Err(error) = steering.refuse(refused) {
+            steering.bind_pasta_markers();
+            if let Err(error) = steering.set_refused_ports(refused) {
                 debug!(%error, "cannot refuse the clients of vacant ports");
             }
         }
-        self.redirects.set(targets, steered, needs_table);
+        self.redirects.set_targets(targets, steered, needs_table);
         self.has_synced_kernel = true;
     }
 
     /// Repairs steering and redirects after changes by other processes.
-    pub(super) fn check(&mut self) {
+    pub(super) fn repair_steering_and_redirects(&mut self) {
         if let SteeringState::Attached(steering) = &mut self.steering {
-            steering.mark();
+            steering.bind_pasta_markers();
         }
         if self.has_synced_kernel {
-            self.redirects.check();
+            self.redirects.create_or_repair_table();
         }
     }
 
     /// Number of file descriptors that the ports take besides their sockets.
-    pub(super) fn descriptors(&self) -> usize {
+    pub(super) fn extra_descriptor_count(&self) -> usize {
         match &self.steering {
-            SteeringState::Attached(steering) => steering.descriptors(),
+            SteeringState::Attached(steering) => steering.extra_descriptor_count(),
             SteeringState::Unneeded | SteeringState::Unavailable => 0,
         }
     }
 
     /// Detaches the BPF steering program, so that no further connection is steered to this proxy.
-    pub(super) fn end_steering(&mut self) {
+    pub(super) fn detach_steering(&mut self) {
         self.steering = SteeringState::Unavailable;
     }
 
     /// Returns the BPF steering program, which is attached on first use; `None` if it is
     /// unavailable.
-    fn steering(&mut self) -> Option<&mut Steering> {
+    fn get_or_attach_steering(&mut self) -> Option<&mut Steering> {
         if matches!(self.steering, SteeringState::Unneeded) {
             self.steering = match Steering::attach(self.bind) {
                 Ok(steering) => SteeringState::Attached(Box::new(steering)),
@@ -212,7 +218,7 @@ mod tests {
     #[test]
     fn port_that_cannot_be_steered_gets_its_fallback() {
         let mut opener = SocketOpener::new([127, 0, 0, 1].into(), 0);
-        opener.end_steering();
+        opener.detach_steering();
         for (placement, expected) in [
             (PortPlacement::default(), Some(Intake::Direct)),
             (PortPlacement::builtin(Intake::Direct), Some(Intake::Direct)),

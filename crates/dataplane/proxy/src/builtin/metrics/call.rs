@@ -6,28 +6,28 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::call_meter::Meter;
+use super::call_meter::CallMeter;
 
 /// Time without a response after which the metrics report a request as still waiting.
-const OVERDUE_AFTER: Duration = Duration::from_secs(1);
+const RESPONSE_OVERDUE_AFTER: Duration = Duration::from_secs(1);
 /// A client that half-closes its connection within this time after its request has merely finished
 /// sending, as netcat does. A later half-close means that it has given up.
-pub(in crate::builtin) const HALF_CLOSE_WITHIN: Duration = Duration::from_millis(50);
+pub(in crate::builtin) const EARLY_HALF_CLOSE_WINDOW: Duration = Duration::from_millis(50);
 
 /// A request or a connection. One that is dropped without a response has failed: its client has
 /// given up.
 #[derive(Debug)]
-pub(in crate::builtin) struct Call<'a> {
-    source: &'a Meter,
+pub(in crate::builtin) struct CallTracker<'a> {
+    source: &'a CallMeter,
     /// The instance that was tried last.
-    instance: Option<Arc<Meter>>,
+    instance: Option<Arc<CallMeter>>,
     started: Instant,
-    stage: Stage,
+    stage: CallStage,
     pub(in crate::builtin) deadline: ClientDeadline,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum CallStage {
     Waiting,
     /// Still waiting, and reported as overdue in its meters.
     Overdue,
@@ -48,46 +48,50 @@ pub(in crate::builtin) enum ClientDeadline {
     Never,
 }
 
-impl<'a> Call<'a> {
+impl<'a> CallTracker<'a> {
     /// Counts a request.
-    pub(in crate::builtin) fn request(source: &'a Meter, started: Instant) -> Self {
+    pub(in crate::builtin) fn start_request(source: &'a CallMeter, started: Instant) -> Self {
         source.count_call();
         Self {
             source,
             instance: None,
             started,
-            stage: Stage::Waiting,
+            stage: CallStage::Waiting,
             deadline: ClientDeadline::Unknown,
         }
     }
 
     /// Counts a connection, which has no response time.
-    pub(in crate::builtin) fn connection(source: &'a Meter, instance: Option<Arc<Meter>>) -> Self {
-        let mut call = Self::request(source, Instant::now());
+    pub(in crate::builtin) fn start_connection(
+        source: &'a CallMeter,
+        instance: Option<Arc<CallMeter>>,
+    ) -> Self {
+        let mut call = Self::start_request(source, Instant::now());
         if let Some(instance) = &instance {
             instance.count_call();
         }
         call.instance = instance;
-        call.stage = Stage::Answered;
+        call.stage = CallStage::Answered;
         call
     }
 
     /// Records that the request goes to this instance next.
-    pub(in crate::builtin) fn send_to(&mut self, instance: Option<Arc<Meter>>) {
-        self.end_overdue();
-        if self.stage == Stage::Waiting {
+    pub(in crate::builtin) fn set_target_instance(&mut self, instance: Option<Arc<CallMeter>>) {
+        self.clear_overdue();
+        if self.stage == CallStage::Waiting {
             self.instance = instance;
         }
     }
 
     /// Returns the time at which to call [`Self::set_overdue`], if that is still to be done.
     pub(in crate::builtin) fn overdue_at(&self) -> Option<Instant> {
-        let is_expected = self.stage == Stage::Waiting && self.deadline != ClientDeadline::Never;
-        is_expected.then(|| self.started + OVERDUE_AFTER)
+        let is_expected =
+            self.stage == CallStage::Waiting && self.deadline != ClientDeadline::Never;
+        is_expected.then(|| self.started + RESPONSE_OVERDUE_AFTER)
     }
 
     pub(in crate::builtin) fn set_overdue(&mut self) {
-        self.stage = Stage::Overdue;
+        self.stage = CallStage::Overdue;
         for meter in self.meters() {
             meter.add_overdue(self.started);
         }
@@ -95,49 +99,49 @@ impl<'a> Call<'a> {
 
     /// Records the head of a response, an endpoint's or the proxy's own.
     pub(in crate::builtin) fn record_response(&mut self, status: u16, now: Instant) {
-        self.end_wait(now);
+        self.record_response_time(now);
         if status >= 500 {
             self.fail();
         }
     }
 
     pub(in crate::builtin) fn fail(&mut self) {
-        self.end_wait(Instant::now());
+        self.record_response_time(Instant::now());
         // A finished call has already been counted as an error or a success.
-        if self.stage == Stage::Answered {
+        if self.stage == CallStage::Answered {
             for meter in self.meters() {
                 meter.count_error();
             }
         }
-        self.stage = Stage::Over;
+        self.stage = CallStage::Over;
     }
 
     /// Ends the call. It counts as a success unless an error was already recorded.
     pub(in crate::builtin) fn finish(&mut self) {
-        self.end_overdue();
-        self.stage = Stage::Over;
+        self.clear_overdue();
+        self.stage = CallStage::Over;
     }
 
     /// Records the response time, if the client was still waiting.
-    pub(in crate::builtin) fn end_wait(&mut self, now: Instant) {
-        self.end_overdue();
-        if self.stage != Stage::Waiting {
+    pub(in crate::builtin) fn record_response_time(&mut self, now: Instant) {
+        self.clear_overdue();
+        if self.stage != CallStage::Waiting {
             return;
         }
-        self.stage = Stage::Answered;
+        self.stage = CallStage::Answered;
         // Counted only now, so that a retried request counts for its last instance alone.
         if let Some(instance) = &self.instance {
             instance.count_call();
         }
         let time = now.saturating_duration_since(self.started);
         for meter in self.meters() {
-            meter.record_time(time);
+            meter.record_latency(time);
         }
     }
 
-    fn end_overdue(&mut self) {
-        if self.stage == Stage::Overdue {
-            self.stage = Stage::Waiting;
+    fn clear_overdue(&mut self) {
+        if self.stage == CallStage::Overdue {
+            self.stage = CallStage::Waiting;
             for meter in self.meters() {
                 meter.remove_overdue(self.started);
             }
@@ -145,16 +149,16 @@ impl<'a> Call<'a> {
     }
 
     /// Meters of the source and, once there is one, of the instance.
-    fn meters(&self) -> impl Iterator<Item = &Meter> {
+    fn meters(&self) -> impl Iterator<Item = &CallMeter> {
         std::iter::once(self.source).chain(self.instance.as_deref())
     }
 }
 
-impl Drop for Call<'_> {
+impl Drop for CallTracker<'_> {
     fn drop(&mut self) {
         match (self.stage, self.deadline) {
-            (Stage::Waiting | Stage::Overdue, _) => self.fail(),
-            (Stage::Answered, ClientDeadline::At(deadline)) if deadline <= Instant::now() => {
+            (CallStage::Waiting | CallStage::Overdue, _) => self.fail(),
+            (CallStage::Answered, ClientDeadline::At(deadline)) if deadline <= Instant::now() => {
                 self.fail();
             }
             _ => {}

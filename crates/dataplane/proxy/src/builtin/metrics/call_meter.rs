@@ -11,7 +11,7 @@ use std::{
 };
 
 use crate::{
-    calls::{AtomicHistogram, Calls, Histogram, InstanceName},
+    calls::{AtomicHistogram, Histogram, InstanceName, SourceCallCounts},
     lock,
 };
 
@@ -20,12 +20,12 @@ use crate::{
 pub(in crate::builtin) struct CurrentInstance {
     pub(in crate::builtin) name: InstanceName,
     /// Allocated by the first call.
-    pub(in crate::builtin) meter: Option<Arc<Meter>>,
+    pub(in crate::builtin) meter: Option<Arc<CallMeter>>,
 }
 
 /// Calls of one source to one port, or to one instance.
 #[derive(Debug, Default)]
-pub(in crate::builtin) struct Meter {
+pub(in crate::builtin) struct CallMeter {
     total: AtomicU64,
     errors: AtomicU64,
     /// Allocated by the first response.
@@ -34,7 +34,7 @@ pub(in crate::builtin) struct Meter {
     overdue: Mutex<BTreeMap<Instant, u64>>,
 }
 
-impl Meter {
+impl CallMeter {
     pub(in crate::builtin) fn count_call(&self) {
         self.total.fetch_add(1, Relaxed);
     }
@@ -44,7 +44,7 @@ impl Meter {
     }
 
     /// Records the time for which a request has waited.
-    pub(in crate::builtin) fn record_time(&self, time: Duration) {
+    pub(in crate::builtin) fn record_latency(&self, time: Duration) {
         self.latency.get_or_init(Box::default).record(time);
     }
 
@@ -61,18 +61,18 @@ impl Meter {
     }
 
     /// Returns the counts, and resets them.
-    pub(in crate::builtin) fn take(&self) -> Calls {
+    pub(in crate::builtin) fn take_calls(&self) -> SourceCallCounts {
         let mut waiting = Histogram::default();
         for (started, count) in &*lock(&self.overdue) {
             waiting.record(started.elapsed(), *count);
         }
         let latency = self.latency.get().map(|latency| latency.take());
-        Calls {
+        SourceCallCounts {
             total: self.total.swap(0, Relaxed),
             errors: self.errors.swap(0, Relaxed),
             latency: latency.unwrap_or_default(),
             waiting,
-            ..Calls::default()
+            ..SourceCallCounts::default()
         }
     }
 }

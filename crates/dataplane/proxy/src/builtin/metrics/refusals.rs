@@ -7,7 +7,7 @@
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf};
 
-use crate::calls::Calls;
+use crate::calls::SourceCallCounts;
 
 /// Counts the refused connections of one stand-in.
 #[derive(Debug)]
@@ -43,28 +43,28 @@ impl RefusedConnections {
     /// Starts or ends a period in which the stand-in refuses all clients.
     pub(in crate::builtin) fn set_refusing(&mut self, is_refusing: bool) {
         if !is_refusing {
-            self.update();
+            self.update_from_reset_counter();
             self.resets = None;
         } else if self.resets.is_none() {
-            self.resets = self.read_resets();
+            self.resets = self.read_tcp_reset_count();
         }
     }
 
     /// Returns the refusals since the last reading as failed calls, if there are any.
-    pub(in crate::builtin) fn take(&mut self) -> Option<Calls> {
-        self.update();
+    pub(in crate::builtin) fn take_failed_calls(&mut self) -> Option<SourceCallCounts> {
+        self.update_from_reset_counter();
         let count = std::mem::take(&mut self.count);
-        (count > 0).then(|| Calls {
+        (count > 0).then(|| SourceCallCounts {
             service: self.service.clone(),
             total: count,
             errors: count,
-            ..Calls::default()
+            ..SourceCallCounts::default()
         })
     }
 
-    fn update(&mut self) {
+    fn update_from_reset_counter(&mut self) {
         if let Some(before) = self.resets
-            && let Some(resets) = self.read_resets()
+            && let Some(resets) = self.read_tcp_reset_count()
         {
             self.count += resets.saturating_sub(before);
             self.resets = Some(resets);
@@ -73,7 +73,7 @@ impl RefusedConnections {
 
     /// Reads `OutRsts`. The TCP counters are a line of names followed by a line of values, and
     /// include IPv6.
-    fn read_resets(&self) -> Option<u64> {
+    fn read_tcp_reset_count(&self) -> Option<u64> {
         let text = fs::read_to_string(&self.path).ok()?;
         let mut lines = text.lines().filter(|line| line.starts_with("Tcp:"));
         let column = lines
@@ -105,7 +105,10 @@ mod tests {
             )
             .unwrap();
             refusals.set_refusing(is_refusing);
-            assert_eq!(refusals.take().map(|calls| calls.errors), errors);
+            assert_eq!(
+                refusals.take_failed_calls().map(|calls| calls.errors),
+                errors
+            );
         }
     }
 

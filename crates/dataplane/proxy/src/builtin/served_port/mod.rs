@@ -31,14 +31,14 @@ use super::{
     client_wait::InstanceAvailability,
     metrics::port_counters::{GENERATED_STATUSES, PortCounters},
 };
-use crate::{calls::InstanceName, client_acl::PortGate, is_listener, lock};
+use crate::{calls::InstanceName, client_acl::PortAccessState, is_own_listener, lock};
 
 /// ServicePort with its current route and its counters.
 #[derive(Debug)]
 pub(super) struct ServedPort {
     pub(super) address: SocketAddr,
     pub(super) pool: EndpointPool,
-    pub(super) gate: PortGate,
+    pub(super) gate: PortAccessState,
     pub(super) counts: PortCounters,
     pub(super) protocol: ObservedProtocol,
     pub(super) availability_tx: watch::Sender<InstanceAvailability>,
@@ -73,7 +73,7 @@ impl ServedPort {
         Self {
             address,
             pool: EndpointPool::default(),
-            gate: PortGate::default(),
+            gate: PortAccessState::default(),
             counts: PortCounters::default(),
             protocol: ObservedProtocol::default(),
             availability_tx: watch::Sender::default(),
@@ -96,9 +96,9 @@ impl ServedPort {
 
     /// Closes the port permanently. Also marks its endpoints as removed from the routes, since no
     /// later route update would do so.
-    pub(super) fn retire(&self) {
+    pub(super) fn close_permanently(&self) {
         self.set_closed(true);
-        self.pool.retire();
+        self.pool.retire_endpoints();
         self.availability_tx
             .send_replace(InstanceAvailability::None);
     }
@@ -151,7 +151,7 @@ impl ServedPort {
         let endpoints = route.endpoints.iter();
         let endpoints = endpoints.map(|endpoint| (endpoint, endpoint.weight));
         for (endpoint, wanted) in endpoints.chain(reserve) {
-            if endpoint.tunnel.is_none() && is_listener(self.address, endpoint.address) {
+            if endpoint.tunnel.is_none() && is_own_listener(self.address, endpoint.address) {
                 own.insert(endpoint.address);
             } else {
                 let destination = Destination {
@@ -168,9 +168,11 @@ impl ServedPort {
             }
         }
         let mut sticky_only = Vec::new();
-        for endpoint in route.draining().iter().chain(&route.silent) {
+        for endpoint in route.draining_endpoints().iter().chain(&route.silent) {
             let destination = endpoint.destination();
-            if !is_listener(self.address, endpoint.address) && !holders.contains_key(&destination) {
+            if !is_own_listener(self.address, endpoint.address)
+                && !holders.contains_key(&destination)
+            {
                 weights.insert(destination, endpoint.weight);
                 holders.insert(destination, endpoint);
                 sticky_only.push(destination);
@@ -192,7 +194,7 @@ impl ServedPort {
         self.gate.apply_route(route.is_private, || {
             self.pool.replace_with_identities(&weights, &identity);
         });
-        let has_roles = balancing.is_some_and(routes::Balancing::has_roles);
+        let has_roles = balancing.is_some_and(routes::Balancing::may_have_backups);
         for upstream in self.pool.upstreams() {
             if let Some(endpoint) = holders.get(&upstream.destination) {
                 upstream.set_instance(InstanceName::from_endpoint(route, endpoint));
@@ -214,7 +216,7 @@ impl ServedPort {
             );
         }
         if owner.service != route.service {
-            self.protocol.forget();
+            self.protocol.reset();
         }
         let sticky = balancing.and_then(|balancing| balancing.sticky.clone());
         self.is_sticky.store(sticky.is_some(), Relaxed);
@@ -228,8 +230,8 @@ impl ServedPort {
     }
 
     /// Removes the route.
-    pub(super) fn vacate(&self, now: Instant) {
-        self.pool.replace(&BTreeMap::new());
+    pub(super) fn remove_route(&self, now: Instant) {
+        self.pool.replace_endpoints(&BTreeMap::new());
         lock(&self.owner).vacant.get_or_insert(now);
     }
 
@@ -249,13 +251,13 @@ impl ServedPort {
     }
 
     /// Selects an endpoint for a connection or a UDP session, except those in `tried`.
-    pub(super) fn pick(
+    pub(super) fn pick_endpoint(
         &self,
         affinity: Option<Affinity>,
         tried: &[Destination],
     ) -> Option<SelectedEndpoint> {
         let sticky = self.pool.pick_sticky(affinity, tried);
-        sticky.or_else(|| self.pool.pick(tried, Instant::now()))
+        sticky.or_else(|| self.pool.pick_for_connection(tried, Instant::now()))
     }
 
     pub(super) fn service(&self) -> String {
@@ -271,24 +273,28 @@ impl ServedPort {
             || published.endpoints.iter().any(is_avoided)
             || counts.total.load(Acquire) != published.connections_total
             || counts.requests.load(Relaxed) != published.requests_total
-            || self.gate.refused() != published.refused_total
+            || self.gate.refused_count() != published.refused_total
     }
 
     pub(super) fn status(&self, now: Instant) -> PortStatus {
         let mode = self.mode();
         let is_http = mode != ProxyMode::Tcp;
-        let endpoints = self.pool.view(now).into_iter().map(|view| EndpointStatus {
-            address: view.endpoint.destination.address,
-            tunnel: view.endpoint.destination.tunnel,
-            connections_open: view.endpoint.open.load(Relaxed),
-            connections_total: view.endpoint.total.load(Relaxed),
-            connect_failures: view.endpoint.failures.load(Relaxed),
-            avoided: view.avoided,
-            ejections: view.endpoint.ejections.load(Relaxed),
-            sent_bytes: view.endpoint.sent_bytes.load(Relaxed),
-            received_bytes: view.endpoint.received_bytes.load(Relaxed),
-            requests: is_http.then(|| view.endpoint.requests.status()),
-        });
+        let endpoints = self
+            .pool
+            .snapshot_endpoints(now)
+            .into_iter()
+            .map(|view| EndpointStatus {
+                address: view.endpoint.destination.address,
+                tunnel: view.endpoint.destination.tunnel,
+                connections_open: view.endpoint.open.load(Relaxed),
+                connections_total: view.endpoint.total.load(Relaxed),
+                connect_failures: view.endpoint.failures.load(Relaxed),
+                avoided: view.avoided,
+                ejections: view.endpoint.ejections.load(Relaxed),
+                sent_bytes: view.endpoint.sent_bytes.load(Relaxed),
+                received_bytes: view.endpoint.received_bytes.load(Relaxed),
+                requests: is_http.then(|| view.endpoint.requests.status()),
+            });
         let counts = &self.counts;
         let mut refused_earlier = self.gate.refused_clients();
         let last_refused = refused_earlier.pop();
@@ -300,7 +306,7 @@ impl ServedPort {
             connections_open: counts.open.load(Acquire),
             connections_total: counts.total.load(Relaxed),
             connections_unserved: counts.unserved.load(Relaxed),
-            refused_total: self.gate.refused(),
+            refused_total: self.gate.refused_count(),
             last_refused,
             refused_earlier,
             connect_failures: counts.connect_failures.load(Relaxed),

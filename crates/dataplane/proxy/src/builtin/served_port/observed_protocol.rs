@@ -8,7 +8,7 @@ use std::{
 
 /// How long a new client may stay silent before the proxy assumes that the server may speak first.
 /// HTTP clients send their request immediately, and people hardly notice this delay.
-const SILENCE_MAX: Duration = Duration::from_millis(200);
+const CLIENT_FIRST_BYTE_WAIT: Duration = Duration::from_millis(200);
 
 /// Observations of the protocol of a service.
 #[derive(Debug, Default)]
@@ -20,13 +20,13 @@ pub(in crate::builtin) struct ObservedProtocol {
 impl ObservedProtocol {
     /// Returns how long a new client may stay silent before the proxy assumes that the server may
     /// speak first; `None` if the service is known to speak HTTP.
-    pub(in crate::builtin) fn silence_max(&self) -> Option<Duration> {
+    pub(in crate::builtin) fn client_first_byte_wait(&self) -> Option<Duration> {
         if self.is_http.load(Relaxed) {
             None
         } else if self.speaks_first.load(Relaxed) {
             Some(Duration::ZERO)
         } else {
-            Some(SILENCE_MAX)
+            Some(CLIENT_FIRST_BYTE_WAIT)
         }
     }
 
@@ -39,7 +39,7 @@ impl ObservedProtocol {
     }
 
     /// Resets the observations, for when another service takes over the port.
-    pub(in crate::builtin) fn forget(&self) {
+    pub(in crate::builtin) fn reset(&self) {
         self.is_http.store(false, Relaxed);
         self.speaks_first.store(false, Relaxed);
     }

@@ -71,18 +71,18 @@ impl StandIns {
     }
 
     /// Applies the routes. No later connection or request uses the previous ones.
-    pub(super) fn follow(&mut self, routes: &Routes) {
+    pub(super) fn apply_routes(&mut self, routes: &Routes) {
         self.sessions.services.apply_scrape_targets(&routes.scrapes);
         self.sessions.services.apply_routes(&routes.named);
         // Routes inherited from the previous proxy are numbered 0, but may still list services.
         let are_known = routes.number > 0 || !routes.named.is_empty();
         if are_known && matches!(self.socket_state, SocketState::Awaited) {
-            self.open();
+            self.open_unix_socket();
         }
     }
 
     /// Opens the socket again after a failure, or after another program has removed it.
-    pub(super) fn check(&mut self) {
+    pub(super) fn reopen_socket_if_needed(&mut self) {
         let is_due = match self.socket_state {
             SocketState::Awaited => false,
             SocketState::Open(_) => self
@@ -91,12 +91,12 @@ impl StandIns {
                 .any(|directory| !directory.join(SOCKET_NAME).exists()),
             SocketState::Failed(_) => true,
         };
-        if is_due && self.sessions.services.has_routes() {
-            self.open();
+        if is_due && self.sessions.services.has_project_routes() {
+            self.open_unix_socket();
         }
     }
 
-    fn open(&mut self) {
+    fn open_unix_socket(&mut self) {
         let Some(directory) = &self.directory else {
             return;
         };
@@ -113,8 +113,8 @@ impl StandIns {
     }
 
     /// Number of file descriptors that the stand-ins take.
-    pub(super) fn descriptors(&self) -> usize {
-        self.sessions.services.descriptors()
+    pub(super) fn descriptor_count(&self) -> usize {
+        self.sessions.services.descriptor_count()
     }
 
     pub(super) fn status(&self, now: Instant) -> StandInsStatus {
@@ -122,7 +122,9 @@ impl StandIns {
         StandInsStatus {
             services: services.status(now),
             failure: match &self.socket_state {
-                SocketState::Failed(reason) if services.has_routes() => Some(reason.clone()),
+                SocketState::Failed(reason) if services.has_project_routes() => {
+                    Some(reason.clone())
+                }
                 _ => None,
             },
         }

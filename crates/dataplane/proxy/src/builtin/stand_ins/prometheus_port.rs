@@ -22,17 +22,17 @@ use tokio::{
 };
 
 use crate::builtin::{
-    link::{Link, Socket},
+    link::{ProxyStream, Socket},
     proxy_state::{ProxyState, acquire_client_permit},
     tcp::connection::connect_directly,
     upstream::Upstream,
 };
 
-/// Query parameter of a scrape request that selects the target by its [`token`].
-const PARAMETER: &str = "sidecar_target";
+/// Query parameter of a scrape request that selects the target by its [`target_query_value`].
+const TARGET_QUERY_PARAMETER: &str = "sidecar_target";
 /// Size limits of a request head. Prometheus sends five header fields, plus the user's credentials.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
-const FIELDS_MAX: usize = 64;
+const HEADER_FIELDS_MAX: usize = 64;
 /// Maximum duration of a connection. Prometheus waits for 10 s by default.
 const SCRAPE_TIME_MAX: Duration = Duration::from_secs(120);
 
@@ -73,7 +73,7 @@ impl ScrapeServer {
                 };
                 if !served {
                     // A broken response must not look complete.
-                    Socket::Tcp(&client).abort();
+                    Socket::Tcp(&client).reset_on_close();
                 }
                 drop(permit);
             });
@@ -90,7 +90,7 @@ impl ScrapeServer {
             }
             let targets = self.targets_rx.borrow().get(&self.service).cloned();
             let targets = targets.unwrap_or_default();
-            match decide(&buffer[..length], &self.service, &targets) {
+            match route_scrape_request(&buffer[..length], &self.service, &targets) {
                 ScrapeAction::Read => {}
                 ScrapeAction::Respond(status, body) => break (status, body),
                 ScrapeAction::Forward(target, request) => match self.connect(target).await {
@@ -115,20 +115,23 @@ impl ScrapeServer {
 
     /// Connects to a target without the endpoint pool: a scrape is not counted as a call, and its
     /// failure ejects no endpoint.
-    async fn connect(&self, target: &ScrapeTarget) -> io::Result<Link> {
+    async fn connect(&self, target: &ScrapeTarget) -> io::Result<ProxyStream> {
         let no_way = || io::Error::other("its host is dead, or has no tunnel");
         let destination = target.destination().ok_or_else(no_way)?;
         let (shared, connect_timeout) = (&self.shared, self.shared.limits.connect_timeout_last);
         Ok(match destination.tunnel {
             Some(tunnel) => {
-                let opening = shared
-                    .tunnels
-                    .open(destination.address, tunnel.tag, connect_timeout);
-                Link::Tunnel(opening.await?)
+                let opening =
+                    shared
+                        .tunnels
+                        .open_stream(destination.address, tunnel.tag, connect_timeout);
+                ProxyStream::Tunnel(opening.await?)
             }
             None => {
                 let upstream = Upstream::new(destination);
-                Link::Tcp(timeout(connect_timeout, connect_directly(&upstream, shared)).await??)
+                ProxyStream::Tcp(
+                    timeout(connect_timeout, connect_directly(&upstream, shared)).await??,
+                )
             }
         })
     }
@@ -137,7 +140,7 @@ impl ScrapeServer {
 /// Sends the request, and passes on all that the instance sends.
 async fn relay(
     client: Socket<'_>,
-    instance: &Link,
+    instance: &ProxyStream,
     request: &[u8],
     buffer: &mut [u8],
 ) -> io::Result<()> {
@@ -166,17 +169,21 @@ fn target_name(target: &ScrapeTarget) -> String {
     format!("{}/{}:{}", target.hostname, target.id, target.port)
 }
 
-/// Returns the value of the query parameter [`PARAMETER`] that selects `target`. It never needs URL
-/// escaping, whatever the host name.
-fn token(target: &ScrapeTarget) -> String {
+/// Returns the value of the query parameter [`TARGET_QUERY_PARAMETER`] that selects `target`. It
+/// never needs URL escaping, whatever the host name.
+fn target_query_value(target: &ScrapeTarget) -> String {
     let instance = routes::instance_token(&target.hostname, &target.id);
     format!("{instance:x}-{}", target.port)
 }
 
 /// Parses the bytes that a client has sent so far, and decides how to handle the request.
-fn decide<'a>(bytes: &[u8], service: &str, targets: &'a [ScrapeTarget]) -> ScrapeAction<'a> {
+fn route_scrape_request<'a>(
+    bytes: &[u8],
+    service: &str,
+    targets: &'a [ScrapeTarget],
+) -> ScrapeAction<'a> {
     let refuse = |status, text: &str| ScrapeAction::Respond(status, format!("{text}\n"));
-    let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
+    let mut fields = [httparse::EMPTY_HEADER; HEADER_FIELDS_MAX];
     let mut request = httparse::Request::new(&mut fields);
     match request.parse(bytes) {
         Ok(httparse::Status::Complete(_)) => {}
@@ -196,7 +203,7 @@ fn decide<'a>(bytes: &[u8], service: &str, targets: &'a [ScrapeTarget]) -> Scrap
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let value = |pair: &'_ str, name| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned());
     let parameter = |name| pairs.clone().find_map(|pair| value(pair, name));
-    let Some(wanted) = parameter(PARAMETER) else {
+    let Some(wanted) = parameter(TARGET_QUERY_PARAMETER) else {
         let address = field("host").and_then(|field| str::from_utf8(field.value).ok());
         return match (
             path,
@@ -216,14 +223,17 @@ fn decide<'a>(bytes: &[u8], service: &str, targets: &'a [ScrapeTarget]) -> Scrap
             ),
         };
     };
-    let Some(target) = targets.iter().find(|target| token(target) == wanted) else {
+    let Some(target) = targets
+        .iter()
+        .find(|target| target_query_value(target) == wanted)
+    else {
         return refuse(
             "404 Not Found",
             "this instance has gone, or is one of another service",
         );
     };
     let (mut head, mut separator) = (format!("GET {path}"), '?');
-    for pair in pairs.filter(|pair| value(pair, PARAMETER).is_none()) {
+    for pair in pairs.filter(|pair| value(pair, TARGET_QUERY_PARAMETER).is_none()) {
         head.push(std::mem::replace(&mut separator, '&'));
         head.push_str(pair);
     }
@@ -257,9 +267,9 @@ fn targets_json(
         .filter(|target| port.is_none_or(|port| port == target.port))
     {
         let (host, version) = (quoted(&target.hostname), quoted(&target.version));
-        let (key, token) = (quoted(&target_name(target)), token(target));
+        let (key, token) = (quoted(&target_name(target)), target_query_value(target));
         groups.push(format!(
-            r#"{{"targets":[{address}],"labels":{{"instance":{key},"project":{project},"service":{service},"host":{host},"version":{version},"__param_{PARAMETER}":"{token}"}}}}"#
+            r#"{{"targets":[{address}],"labels":{{"instance":{key},"project":{project},"service":{service},"host":{host},"version":{version},"__param_{TARGET_QUERY_PARAMETER}":"{token}"}}}}"#
         ));
     }
     format!("[{}]\n", groups.join(",\n"))
@@ -281,12 +291,14 @@ mod tests {
     fn targets_of_a_port_have_the_address_of_the_request() {
         let targets = targets();
         let request = b"GET /targets?port=9100 HTTP/1.1\r\nHost: api:27777\r\n\r\n";
-        let ScrapeAction::Respond("200 OK", body) = decide(request, "shop/api", &targets) else {
+        let ScrapeAction::Respond("200 OK", body) =
+            route_scrape_request(request, "shop/api", &targets)
+        else {
             panic!("no list");
         };
         let labels = json!({
             "instance": "a \"b\"/0f:9100", "project": "shop", "service": "api", "host": "a \"b\"", "version": "1.2",
-            "__param_sidecar_target": token(&targets[1]),
+            "__param_sidecar_target": target_query_value(&targets[1]),
         });
         let document: Value = serde_json::from_str(&body).unwrap();
         assert_eq!(
@@ -299,12 +311,12 @@ mod tests {
     fn instance_gets_one_request_without_the_parameter() {
         let targets = targets();
         let request = format!(
-            "GET /m?{PARAMETER}={}&x=1&y HTTP/1.1\r\nConnection: keep-alive\r\nAuthorization: a\r\n\r\nGET / HTTP/1.1\r\n\r\n",
-            token(&targets[1])
+            "GET /m?{TARGET_QUERY_PARAMETER}={}&x=1&y HTTP/1.1\r\nConnection: keep-alive\r\nAuthorization: a\r\n\r\nGET / HTTP/1.1\r\n\r\n",
+            target_query_value(&targets[1])
         );
         let expected = b"GET /m?x=1&y HTTP/1.1\r\nconnection: close\r\nAuthorization: a\r\n\r\n";
         assert_eq!(
-            decide(request.as_bytes(), "shop/api", &targets),
+            route_scrape_request(request.as_bytes(), "shop/api", &targets),
             ScrapeAction::Forward(&targets[1], expected.to_vec())
         );
     }
@@ -312,19 +324,21 @@ mod tests {
     #[test]
     fn other_requests_reach_no_instance() {
         let targets = targets();
-        let token = token(&targets[0]);
+        let token = target_query_value(&targets[0]);
         let other_port = token.replace("-8000", "-22");
         for (request, expected) in [
             (
-                format!("GET /?{PARAMETER}={other_port} HTTP/1.1\r\n\r\n"),
+                format!("GET /?{TARGET_QUERY_PARAMETER}={other_port} HTTP/1.1\r\n\r\n"),
                 "404",
             ),
             (
-                format!("POST /?{PARAMETER}={token} HTTP/1.1\r\n\r\n"),
+                format!("POST /?{TARGET_QUERY_PARAMETER}={token} HTTP/1.1\r\n\r\n"),
                 "400",
             ),
             (
-                format!("GET /?{PARAMETER}={token} HTTP/1.1\r\nContent-Length: 1\r\n\r\n"),
+                format!(
+                    "GET /?{TARGET_QUERY_PARAMETER}={token} HTTP/1.1\r\nContent-Length: 1\r\n\r\n"
+                ),
                 "400",
             ),
             ("GET /metrics HTTP/1.1\r\n\r\n".to_owned(), "404"),
@@ -334,13 +348,13 @@ mod tests {
             ),
             (format!("GET /{}", "a".repeat(HEAD_BYTES_MAX)), "400"),
         ] {
-            let step = decide(request.as_bytes(), "shop/api", &targets);
+            let step = route_scrape_request(request.as_bytes(), "shop/api", &targets);
             let is_refused =
                 matches!(step, ScrapeAction::Respond(status, _) if status.starts_with(expected));
             assert!(is_refused, "{request}: {step:?}");
         }
         assert_eq!(
-            decide(b"GET /targ", "shop/api", &targets),
+            route_scrape_request(b"GET /targ", "shop/api", &targets),
             ScrapeAction::Read
         );
     }

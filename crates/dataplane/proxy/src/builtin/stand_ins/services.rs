@@ -37,7 +37,7 @@ struct StandInService {
 
 /// Registers one stand-in of a service until it is dropped.
 #[derive(Debug)]
-pub(super) struct Registration {
+pub(super) struct StandInRegistration {
     services: Arc<StandInServices>,
     pub(super) name: String,
     /// When notified, closes the connections through all stand-ins of the service.
@@ -70,11 +70,15 @@ impl StandInServices {
     }
 
     /// Returns whether the routes contain any service of a project.
-    pub(super) fn has_routes(&self) -> bool {
+    pub(super) fn has_project_routes(&self) -> bool {
         !self.routes_tx.borrow().is_empty()
     }
 
-    pub(super) fn register(self: Arc<Self>, name: String, partners: Vec<String>) -> Registration {
+    pub(super) fn register(
+        self: Arc<Self>,
+        name: String,
+        partners: Vec<String>,
+    ) -> StandInRegistration {
         let interruption = {
             let mut by_name = lock(&self.by_name);
             let service = by_name.entry(name.clone()).or_default();
@@ -85,7 +89,7 @@ impl StandInServices {
             }
             service.interruption.clone()
         };
-        Registration {
+        StandInRegistration {
             interruption,
             routes_rx: self.routes_tx.subscribe(),
             scrapes_rx: self.scrapes_tx.subscribe(),
@@ -100,7 +104,7 @@ impl StandInServices {
         ports.map(|(_, port)| port.clone()).collect()
     }
 
-    pub(super) fn descriptors(&self) -> usize {
+    pub(super) fn descriptor_count(&self) -> usize {
         let by_name = lock(&self.by_name);
         // Each stand-in takes two more descriptors: its control connection and its Prometheus
         // scrape port.
@@ -129,10 +133,10 @@ impl StandInServices {
     }
 }
 
-impl Registration {
+impl StandInRegistration {
     /// Returns whether `serves` holds for any service that shares a name with this one. Checks both
     /// directions, since only the newer of two stand-ins may know the other.
-    pub(super) fn has_partner(
+    pub(super) fn any_service_sharing_name(
         &self,
         routes: &NamedServices,
         serves: &dyn Fn(&NamedService) -> bool,
@@ -157,12 +161,12 @@ impl Registration {
             .ports
             .extract_if(.., |(_, port)| Arc::strong_count(port) == 1)
         {
-            port.retire();
+            port.close_permanently();
         }
     }
 
     /// Returns a port of the service. Route updates are applied to it from now on.
-    pub(super) fn port(&self, key: PortKey) -> Arc<ServedPort> {
+    pub(super) fn get_or_create_port(&self, key: PortKey) -> Arc<ServedPort> {
         let mut by_name = lock(&self.services.by_name);
         let ports = &mut by_name.entry(self.name.clone()).or_default().ports;
         if let Some((_, port)) = ports.iter().find(|(other, _)| *other == key) {
@@ -178,7 +182,7 @@ impl Registration {
     }
 }
 
-impl Drop for Registration {
+impl Drop for StandInRegistration {
     fn drop(&mut self) {
         let mut by_name = lock(&self.services.by_name);
         let Some(service) = by_name.get_mut(&self.name) else {
@@ -187,7 +191,7 @@ impl Drop for Registration {
         service.stand_ins -= 1;
         if service.stand_ins == 0 {
             for (_, port) in &service.ports {
-                port.retire();
+                port.close_permanently();
             }
             by_name.remove(&self.name);
         }

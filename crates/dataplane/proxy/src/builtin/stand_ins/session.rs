@@ -16,7 +16,8 @@ use std::{
 use catalog::{Protocol, ProxyMode};
 use net::linux::{
     stand_in::{
-        Message, NOT_REQUESTED, PORTS_MAX, StandInChannel, VERSION, accept_syns, drop_syns,
+        Message, PORT_NOT_REQUESTED_REASON, PORTS_MAX, PROTOCOL_VERSION, StandInChannel,
+        accept_syns, drop_syns,
     },
     unix_socket::is_trusted,
 };
@@ -27,7 +28,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     prometheus_port::ScrapeServer,
-    services::{Registration, StandInServices},
+    services::{StandInRegistration, StandInServices},
 };
 use crate::builtin::{
     client_wait::{ACCEPT_WAIT_MAX, InstanceAvailability},
@@ -35,17 +36,17 @@ use crate::builtin::{
     metrics::refusals::RefusedConnections,
     proxy_state::ProxyState,
     served_port::ServedPort,
-    udp::{IDLE_TIMEOUT_SINGLE, ServiceSocket},
+    udp::{SINGLE_DATAGRAM_IDLE_TIMEOUT, ServiceSocket},
 };
 
 /// Time for a stand-in to say hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Grace period for open connections when their stand-in stops.
-const STOP_GRACE: Duration = Duration::from_secs(1);
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 struct StandInSession {
     channel: StandInChannel,
-    service: Registration,
+    service: StandInRegistration,
     shared: Arc<ProxyState>,
     /// Whether the stand-in can close ports on request: see [`Message::Hello`].
     can_close: bool,
@@ -101,9 +102,9 @@ pub(super) async fn serve(
         failed: Vec::new(),
     };
     let outcome = stop
-        .run_until_cancelled(session.follow(&greeting.ports))
+        .run_until_cancelled(session.follow_route_updates(&greeting.ports))
         .await;
-    session.stop_scrapes().await;
+    session.stop_scrape_server().await;
     if let Some(Err(error)) = &outcome {
         tracing::debug!(service = session.service.name, %error, "a stand-in has ended");
         // Close the connections before the stand-in's network namespace disappears, since clients
@@ -116,7 +117,7 @@ pub(super) async fn serve(
             session.service.interruption.notify_waiters();
             session.tether.close_after(Duration::ZERO).await;
         } else {
-            session.tether.close_after(STOP_GRACE).await;
+            session.tether.close_after(STOP_GRACE_PERIOD).await;
         }
     }
     for port in &mut session.ports {
@@ -126,7 +127,7 @@ pub(super) async fn serve(
         // The last replies of UDP sessions still need their sockets.
         let ports = session.ports;
         sys::task::spawn(async move {
-            tokio::time::sleep(IDLE_TIMEOUT_SINGLE).await;
+            tokio::time::sleep(SINGLE_DATAGRAM_IDLE_TIMEOUT).await;
             drop(ports);
         });
         if session.can_close {
@@ -134,7 +135,7 @@ pub(super) async fn serve(
             // exits.
             let (channel, tether) = (session.channel, session.tether);
             sys::task::spawn(async move {
-                channel.finish().await;
+                channel.shut_down_and_wait().await;
                 tether.close_after(Duration::ZERO).await;
             });
         }
@@ -158,8 +159,10 @@ async fn receive_hello(channel: &StandInChannel) -> Option<StandInHello> {
     let user = channel.0.peer_cred().ok()?.uid();
     let reason = if !is_trusted(user) {
         format!("user {user} of the host is neither root nor the agent's user")
-    } else if version != VERSION {
-        format!("its messages have version {version}, expected {VERSION}; deploy the project again")
+    } else if version != PROTOCOL_VERSION {
+        format!(
+            "its messages have version {version}, expected {PROTOCOL_VERSION}; deploy the project again"
+        )
     } else {
         return Some(StandInHello {
             service,
@@ -174,7 +177,7 @@ async fn receive_hello(channel: &StandInChannel) -> Option<StandInHello> {
 
 impl StandInSession {
     /// Follows the routes of the service until the connection ends.
-    async fn follow(&mut self, open_ports: &[PortKey]) -> io::Result<()> {
+    async fn follow_route_updates(&mut self, open_ports: &[PortKey]) -> io::Result<()> {
         self.choose_scrape_port().await?;
         for port in open_ports {
             self.request_socket(*port).await?;
@@ -182,7 +185,8 @@ impl StandInSession {
         let process = self.channel.0.peer_cred().ok().and_then(|peer| peer.pid());
         let refusals = process
             .and_then(|process| RefusedConnections::for_process(process, &self.service.name));
-        let refusals = refusals.map(|refusals| self.shared.meters.add_refusals(refusals));
+        let refusals =
+            refusals.map(|refusals| self.shared.meters.register_refusal_counter(refusals));
         let mut reported = None;
         let mut wait_end = None;
         loop {
@@ -206,7 +210,7 @@ impl StandInSession {
                 port.apply_availability(&service, now).await;
             }
             if self.can_close {
-                self.close_unserved(&service, &routes, now).await?;
+                self.close_unserved_ports(&service, &routes, now).await?;
                 // Delay new connects only for a stand-in with `can_close`: older ones would not
                 // undo the delay when this proxy exits.
                 self.ports.iter_mut().for_each(StandInPort::delay_connects);
@@ -243,9 +247,9 @@ impl StandInSession {
     fn fails_all_clients(&self, service: &NamedService, routes: &NamedServices) -> bool {
         service.availability == Availability::Down
             && self.ports.iter().all(|port| port.key.0 != Protocol::Tcp)
-            && !self
-                .service
-                .has_partner(routes, &|other| other.availability == Availability::Routed)
+            && !self.service.any_service_sharing_name(routes, &|other| {
+                other.availability == Availability::Routed
+            })
     }
 
     /// Moves the scrape port to the first number that the service does not use. Returns whether the
@@ -276,7 +280,7 @@ impl StandInSession {
                     .any(|lent| lent.key == (Protocol::Tcp, number))
         });
         let before = std::mem::replace(&mut self.scrape_port, (Protocol::Tcp, number));
-        if before != self.scrape_port && self.stop_scrapes().await && self.can_close {
+        if before != self.scrape_port && self.stop_scrape_server().await && self.can_close {
             self.channel.send(&Message::Close(before), None).await?;
         }
         Ok(!targets.is_empty())
@@ -284,7 +288,7 @@ impl StandInSession {
 
     /// Stops the server on the Prometheus scrape port; new clients queue in the socket for the next
     /// one. Returns whether the port was open.
-    async fn stop_scrapes(&mut self) -> bool {
+    async fn stop_scrape_server(&mut self) -> bool {
         let Some(server) = self.scrape_server.take() else {
             return false;
         };
@@ -299,7 +303,7 @@ impl StandInSession {
     ///
     /// If two services share a network name, a refused client tries the other service's address. So
     /// while the other service serves the port, this one closes it without any wait.
-    async fn close_unserved(
+    async fn close_unserved_ports(
         &mut self,
         service: &NamedService,
         routes: &NamedServices,
@@ -313,7 +317,7 @@ impl StandInSession {
                 && !service.serves(port.key)
                 && self
                     .service
-                    .has_partner(routes, &|other| other.serves(port.key));
+                    .any_service_sharing_name(routes, &|other| other.serves(port.key));
             yields || (!stays && port.wait_end.is_some_and(|end| end <= now))
         };
         while let Some(index) = self.ports.iter().position(is_due) {
@@ -325,7 +329,7 @@ impl StandInSession {
             let StandInPort { key, listener, .. } = self.ports.remove(index);
             if key.0 == Protocol::Tcp {
                 // Closing accepts the waiting clients, so that they count as failed calls.
-                listener::close([listener]).await;
+                listener::close_listeners([listener]).await;
             }
             self.channel.send(&Message::Close(key), None).await?;
             // A stand-in that was at its port limit has capacity again, so retry the failed ports.
@@ -347,7 +351,8 @@ impl StandInSession {
         self.channel.send(&Message::Open(port), None).await?;
         match self.channel.receive().await? {
             (Message::Socket, Some(socket)) if port == self.scrape_port => {
-                let listener = listener::adopt(socket.into()).ok_or(io::ErrorKind::InvalidData)?;
+                let listener = listener::register_with_tokio(socket.into())
+                    .ok_or(io::ErrorKind::InvalidData)?;
                 let server = ScrapeServer {
                     service: self.service.name.clone(),
                     targets_rx: self.service.scrapes_rx.clone(),
@@ -357,8 +362,9 @@ impl StandInSession {
                 self.scrape_server = Some(AbortOnDropHandle::new(task));
             }
             (Message::Socket, Some(socket)) => {
-                let socket = adopt(port.0, socket).ok_or(io::ErrorKind::InvalidData)?;
-                let served = self.service.port(port);
+                let socket =
+                    open_socket_from_fd(port.0, socket).ok_or(io::ErrorKind::InvalidData)?;
+                let served = self.service.get_or_create_port(port);
                 let listener = Listener::for_stand_in(socket, &served, &self.shared, &self.tether);
                 self.ports.push(StandInPort {
                     key: port,
@@ -368,7 +374,9 @@ impl StandInSession {
                     ignores_connects: false,
                 });
             }
-            (Message::Refused(reason), _) if reason == NOT_REQUESTED => self.failed.push(port),
+            (Message::Refused(reason), _) if reason == PORT_NOT_REQUESTED_REASON => {
+                self.failed.push(port)
+            }
             (Message::Refused(reason), _) => {
                 self.failed.push(port);
                 tracing::warn!(
@@ -427,9 +435,9 @@ impl StandInPort {
     }
 }
 
-fn adopt(protocol: Protocol, socket: OwnedFd) -> Option<OpenSocket> {
+fn open_socket_from_fd(protocol: Protocol, socket: OwnedFd) -> Option<OpenSocket> {
     Some(match protocol {
-        Protocol::Tcp => OpenSocket::Tcp(Arc::new(listener::adopt(socket.into())?)),
-        Protocol::Udp => OpenSocket::Udp(Arc::new(ServiceSocket::adopt(socket.into()).ok()?)),
+        Protocol::Tcp => OpenSocket::Tcp(Arc::new(listener::register_with_tokio(socket.into())?)),
+        Protocol::Udp => OpenSocket::Udp(Arc::new(ServiceSocket::from_std(socket.into()).ok()?)),
     })
 }

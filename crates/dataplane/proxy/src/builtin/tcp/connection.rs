@@ -23,14 +23,14 @@ use crate::{
     builtin::{
         balance::SelectedEndpoint,
         client_wait::{ClientWait, RetryableFailure},
-        link::{Link, Socket},
-        metrics::{call::Call, call_meter::Meter},
-        proxy_state::{ProxyState, SHORTAGE_BACKOFF},
+        link::{ProxyStream, Socket},
+        metrics::{call::CallTracker, call_meter::CallMeter},
+        proxy_state::{DESCRIPTOR_SHORTAGE_BACKOFF, ProxyState},
         served_port::ServedPort,
         socket_options::{set_socket_options, with_io_timeout},
         upstream::{
             Upstream,
-            silence::{Reachability, SLOW_CONNECT},
+            silence::{Reachability, SLOW_CONNECT_THRESHOLD},
             source_ports::is_port_unavailable,
         },
     },
@@ -56,12 +56,12 @@ impl Caller {
             address: self.address,
             arrival: None,
         };
-        self.is_admitted || !port.gate.is_private() || admit(origin, port, shared)
+        self.is_admitted || !port.gate.is_private() || admit_private_client(origin, port, shared)
     }
 }
 
 /// Returns whether the private route of `port` admits a client, and records the rejection if not.
-pub(in crate::builtin) fn admit(
+pub(in crate::builtin) fn admit_private_client(
     origin: ClientAddress,
     port: &ServedPort,
     shared: &ProxyState,
@@ -97,17 +97,17 @@ pub(in crate::builtin) async fn serve_tcp(
     caller: Caller,
     early: &[u8],
     port: &ServedPort,
-    meter: &Meter,
+    meter: &CallMeter,
     shared: &ProxyState,
 ) {
     let connecting = async {
         let mut wait = ClientWait::for_connection();
         loop {
-            let unserved = match connect(caller, &mut wait, port, shared).await {
+            let unserved = match connect_to_any_endpoint(caller, &mut wait, port, shared).await {
                 Ok(connected) => return Ok(connected),
                 Err(unserved) => unserved,
             };
-            let decision = wait.decide(RetryableFailure::NoEndpoint, Instant::now());
+            let decision = wait.decide_retry(RetryableFailure::NoEndpoint, Instant::now());
             if !decision.wait(&port.availability_tx).await {
                 return Err(unserved);
             }
@@ -123,11 +123,12 @@ pub(in crate::builtin) async fn serve_tcp(
         Err(ConnectFailure { last_tried }) => {
             port.counts.unserved.fetch_add(1, Relaxed);
             let instance = last_tried.and_then(|upstream| shared.meters.instance_meter(&upstream));
-            Call::connection(meter, instance).fail();
-            return reset(client);
+            CallTracker::start_connection(meter, instance).fail();
+            return close_with_reset(client);
         }
     };
-    let call = Call::connection(meter, shared.meters.instance_meter(selected.upstream()));
+    let call =
+        CallTracker::start_connection(meter, shared.meters.instance_meter(selected.upstream()));
     set_socket_options(&client, None);
     // A write error is ignored here, since the relay runs into it too.
     let _ = endpoint.socket().write(early).await;
@@ -137,15 +138,15 @@ pub(in crate::builtin) async fn serve_tcp(
 /// Relays bytes until both sides are done.
 pub(in crate::builtin) async fn relay(
     client: TcpStream,
-    endpoint: Link,
+    endpoint: ProxyStream,
     selected: &SelectedEndpoint,
-    mut call: Call<'_>,
+    mut call: CallTracker<'_>,
     port: &ServedPort,
     shared: &ProxyState,
 ) {
     let ended = tokio::select! {
         biased;
-        () = shared.close_signals.for_connection(selected.upstream()) => Err(io::Error::other("the instance no longer serves")),
+        () = shared.close_signals.wait_for_connection_close(selected.upstream()) => Err(io::Error::other("the instance no longer serves")),
         ended = copy::copy_bidirectional(Socket::Tcp(&client), endpoint.socket(), &port.counts, selected.upstream(), Some(&mut call)) => ended,
         () = shared.cut_off.cancelled() => Err(io::Error::other("the proxy is stopping")),
     };
@@ -153,7 +154,7 @@ pub(in crate::builtin) async fn relay(
         tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
             "a connection broke");
         // A transfer that broke on one side must not look complete on the other.
-        reset(client);
+        close_with_reset(client);
         endpoint.reset();
     }
 }
@@ -163,32 +164,33 @@ pub(in crate::builtin) async fn relay(
 ///
 /// # Errors
 /// When none accepts before the deadline, or the route no longer admits the client.
-pub(in crate::builtin) async fn connect(
+pub(in crate::builtin) async fn connect_to_any_endpoint(
     caller: Caller,
     wait: &mut ClientWait,
     port: &ServedPort,
     shared: &ProxyState,
-) -> Result<(Link, SelectedEndpoint), ConnectFailure> {
+) -> Result<(ProxyStream, SelectedEndpoint), ConnectFailure> {
     let limits = &shared.limits;
     let mut start = Instant::now();
     let mut tried = Vec::new();
     let mut last_tried = None;
     let affinity = shared.affinity(caller.address.ip(), port);
     while start.elapsed() < limits.connect_deadline
-        && let Some(selected) = port.pick(affinity, &tried)
+        && let Some(selected) = port.pick_endpoint(affinity, &tried)
     {
         // Check access after each selection, so that no retry reaches an instance that has become
         // private meanwhile.
         if !caller.may_proceed(port, shared) {
             return Err(ConnectFailure { last_tried: None });
         }
-        let is_unanswered = match dial(&selected, port, shared, None).await {
+        let is_unanswered = match dial_endpoint(&selected, port, shared, None).await {
             Ok(endpoint) => return Ok((endpoint, selected)),
             Err(error) => is_host_unreachable(&error),
         };
         tried.push(selected.destination());
         if is_unanswered {
-            let decision = wait.decide(RetryableFailure::SilentHost(&selected), Instant::now());
+            let decision =
+                wait.decide_retry(RetryableFailure::SilentHost(&selected), Instant::now());
             if decision.wait(&port.availability_tx).await {
                 tried.clear();
                 start = Instant::now();
@@ -204,12 +206,12 @@ pub(in crate::builtin) async fn connect(
 ///
 /// # Errors
 /// When the endpoint refuses, or does not accept in time.
-pub(in crate::builtin) async fn dial(
+pub(in crate::builtin) async fn dial_endpoint(
     selected: &SelectedEndpoint,
     port: &ServedPort,
     shared: &ProxyState,
     unheard_max: Option<Duration>,
-) -> io::Result<Link> {
+) -> io::Result<ProxyStream> {
     let limits = &shared.limits;
     let destination = selected.destination();
     let address = destination.address;
@@ -217,28 +219,32 @@ pub(in crate::builtin) async fn dial(
     let silence = &selected.upstream().silence;
     let began = Instant::now();
     let was_untried = silence.is_untried();
-    reject_silent(silence, began)?;
+    fail_if_host_unresponsive(silence, began)?;
     let mut waited = Duration::ZERO;
     let attempt = loop {
         let attempt = match destination.tunnel {
             // Boxed, so that opening a tunnel does not enlarge the task of every connection.
-            Some(tunnel) => Box::pin(shared.tunnels.open(address, tunnel.tag, connect_timeout))
-                .await
-                .map(Link::Tunnel),
+            Some(tunnel) => Box::pin(shared.tunnels.open_stream(
+                address,
+                tunnel.tag,
+                connect_timeout,
+            ))
+            .await
+            .map(ProxyStream::Tunnel),
             None => with_io_timeout(
                 connect_timeout,
                 connect_directly(selected.upstream(), shared),
             )
             .await
-            .and_then(|stream| reject_loop(stream, port))
-            .map(Link::Tcp),
+            .and_then(|stream| reject_self_connection(stream, port))
+            .map(ProxyStream::Tcp),
         };
         match attempt {
             // Out of file descriptors: another endpoint would fail too, so wait for a free
             // descriptor and retry this one.
             Err(error) if is_exhaustion(&error) && waited < limits.connect_deadline => {
                 shared.wait_for_descriptor().await;
-                waited += SHORTAGE_BACKOFF;
+                waited += DESCRIPTOR_SHORTAGE_BACKOFF;
             }
             attempt => break attempt,
         }
@@ -246,10 +252,10 @@ pub(in crate::builtin) async fn dial(
     let now = Instant::now();
     // A slow connect alone may be just one lost packet. If the endpoint is also new or has left the
     // routes, this host was probably partitioned from the network.
-    if now - began >= SLOW_CONNECT && (was_untried || selected.upstream().is_retired()) {
-        silence.note_connect(false, now);
+    if now - began >= SLOW_CONNECT_THRESHOLD && (was_untried || selected.upstream().is_retired()) {
+        silence.record_connect_result(false, now);
     }
-    silence.note_connect(!attempt.as_ref().is_err_and(is_host_unreachable), now);
+    silence.record_connect_result(!attempt.as_ref().is_err_and(is_host_unreachable), now);
     let stream = match attempt {
         Ok(stream) => stream,
         Err(error) => {
@@ -258,14 +264,14 @@ pub(in crate::builtin) async fn dial(
         }
     };
     // The host may have been declared dead during the connect, or have just returned.
-    reject_silent(silence, now)?;
+    fail_if_host_unresponsive(silence, now)?;
     port.pool.record_success(selected);
     selected.upstream().record_contact(now);
     stream.set_options(unheard_max);
     Ok(stream)
 }
 
-fn reject_silent(silence: &Reachability, now: Instant) -> io::Result<()> {
+fn fail_if_host_unresponsive(silence: &Reachability, now: Instant) -> io::Result<()> {
     match silence.allows_connect(now) {
         true => Ok(()),
         false => Err(io::ErrorKind::HostUnreachable.into()),
@@ -298,7 +304,7 @@ pub(in crate::builtin) async fn connect_directly(
     // The container may have gone during the connect, and another one may have accepted.
     if let Err(error) = address_ownership::verify_ownership(instance.destination.residence, &stream)
     {
-        Socket::Tcp(&stream).abort();
+        Socket::Tcp(&stream).reset_on_close();
         return Err(error);
     }
     Ok(stream)
@@ -326,7 +332,7 @@ fn is_local_error(error: &io::Error) -> bool {
 /// Rejects a connection of the proxy to itself. A socket that connects to a free port of its own
 /// host can get that very port as its source port, and is then connected to itself. A proxy that
 /// listens on all addresses can reach itself at any of them.
-fn reject_loop(stream: TcpStream, port: &ServedPort) -> io::Result<TcpStream> {
+fn reject_self_connection(stream: TcpStream, port: &ServedPort) -> io::Result<TcpStream> {
     let (local, peer) = (stream.local_addr()?, stream.peer_addr()?);
     let to_itself = local == peer;
     let to_listener = port.address.ip().is_unspecified()
@@ -342,22 +348,22 @@ fn reject_loop(stream: TcpStream, port: &ServedPort) -> io::Result<TcpStream> {
 }
 
 /// Closes with a reset, which no client can mistake for the end of a complete response.
-pub(in crate::builtin) fn reset(stream: TcpStream) {
-    Link::Tcp(stream).reset();
+pub(in crate::builtin) fn close_with_reset(stream: TcpStream) {
+    ProxyStream::Tcp(stream).reset();
 }
 
 /// Counts a connection as open until dropped.
 #[derive(Debug)]
 pub(in crate::builtin) struct ConnectionGuard {
     pub(in crate::builtin) port: Arc<ServedPort>,
-    pub(in crate::builtin) meter: Arc<Meter>,
+    pub(in crate::builtin) meter: Arc<CallMeter>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl ConnectionGuard {
     pub(in crate::builtin) fn new(
         port: Arc<ServedPort>,
-        meter: Arc<Meter>,
+        meter: Arc<CallMeter>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Self {
         port.counts.open.fetch_add(1, Relaxed);

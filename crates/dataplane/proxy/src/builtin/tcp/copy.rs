@@ -23,26 +23,26 @@ use tokio::{task::coop, time::timeout};
 use crate::builtin::{
     link::Socket,
     metrics::{
-        call::{Call, HALF_CLOSE_WITHIN},
+        call::{CallTracker, EARLY_HALF_CLOSE_WINDOW},
         port_counters::PortCounters,
     },
-    socket_options::{KEEPALIVE_SHORT, set_keepalive},
-    tunnel::SYSCALL_BYTES_MAX,
+    socket_options::{TCP_KEEPALIVE_SHORT, set_keepalive},
+    tunnel::BYTES_PER_SYSCALL_MAX,
     upstream::{Upstream, wait_for_host_loss},
 };
 
 /// Time for the last data of an endpoint that has stopped reading to reach the client, before the
 /// reset.
-const LAST_DATA_TIMEOUT: Duration = Duration::from_secs(1);
+const FINAL_DATA_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time within which a working endpoint responds or closes after its client has given up.
-const REACTION_TIMEOUT: Duration = Duration::from_secs(1);
+const ENDPOINT_REACTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes moved by one read and write: large enough that the system calls cost
 /// little compared to the copy, small enough for the CPU cache. A tunnel, which cannot splice, uses
-/// [`SYSCALL_BYTES_MAX`]. There is one buffer per thread.
+/// [`BYTES_PER_SYSCALL_MAX`]. There is one buffer per thread.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 thread_local! {
-    static CHUNK: RefCell<Box<[u8]>> = RefCell::new(vec![0; SYSCALL_BYTES_MAX].into_boxed_slice());
+    static COPY_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BYTES_PER_SYSCALL_MAX].into_boxed_slice());
 }
 
 /// Byte counters of one direction: one of the port, one of the endpoint.
@@ -105,7 +105,7 @@ struct ResponseWait {
 }
 
 impl ResponseWait {
-    const NONE: u64 = u64::MAX;
+    const NOT_WAITING: u64 = u64::MAX;
 
     fn new() -> Self {
         Self {
@@ -117,11 +117,11 @@ impl ResponseWait {
     fn begin(&self) {
         let millis = u64::try_from(self.connected.elapsed().as_millis());
         self.since_millis
-            .store(millis.unwrap_or(Self::NONE), Relaxed);
+            .store(millis.unwrap_or(Self::NOT_WAITING), Relaxed);
     }
 
     fn end(&self) {
-        self.since_millis.store(Self::NONE, Relaxed);
+        self.since_millis.store(Self::NOT_WAITING, Relaxed);
     }
 
     fn exceeds(&self, limit: Duration) -> bool {
@@ -144,7 +144,7 @@ pub(in crate::builtin) async fn copy_bidirectional(
     endpoint: Socket<'_>,
     counts: &PortCounters,
     upstream: &Upstream,
-    mut call: Option<&mut Call<'_>>,
+    mut call: Option<&mut CallTracker<'_>>,
 ) -> io::Result<()> {
     let (to_endpoint, to_client) = byte_counters(counts, upstream);
     let (is_broken, wait) = (AtomicBool::new(false), ResponseWait::new());
@@ -165,27 +165,27 @@ pub(in crate::builtin) async fn copy_bidirectional(
                 Err(CopyError::To(error)) => {
                     // Only a reset is a failure: a write after the endpoint's graceful close yields
                     // a broken pipe.
-                    fail_if(error.kind() == ErrorKind::ConnectionReset, &mut call);
+                    fail_call_if(error.kind() == ErrorKind::ConnectionReset, &mut call);
                     is_broken.store(true, Relaxed);
-                    let _ = Box::pin(timeout(LAST_DATA_TIMEOUT, down)).await;
+                    let _ = Box::pin(timeout(FINAL_DATA_FLUSH_TIMEOUT, down)).await;
                     Err(CopyError::To(error))
                 }
                 Err(error) => {
-                    fail_if(wait.exceeds(REACTION_TIMEOUT), &mut call);
+                    fail_call_if(wait.exceeds(ENDPOINT_REACTION_TIMEOUT), &mut call);
                     Err(error)
                 }
                 Ok(()) => {
-                    if call.is_some() && wait.exceeds(HALF_CLOSE_WITHIN) {
-                        match Box::pin(timeout(REACTION_TIMEOUT, &mut down)).await {
+                    if call.is_some() && wait.exceeds(EARLY_HALF_CLOSE_WINDOW) {
+                        match Box::pin(timeout(ENDPOINT_REACTION_TIMEOUT, &mut down)).await {
                             Ok(received) => return received,
-                            Err(_) => fail_if(wait.exceeds(REACTION_TIMEOUT), &mut call),
+                            Err(_) => fail_call_if(wait.exceeds(ENDPOINT_REACTION_TIMEOUT), &mut call),
                         }
                     }
                     down.await
                 }
             },
             received = &mut down => {
-                fail_if(matches!(received, Err(CopyError::From(_))), &mut call);
+                fail_call_if(matches!(received, Err(CopyError::From(_))), &mut call);
                 received?;
                 up.await
             }
@@ -196,11 +196,11 @@ pub(in crate::builtin) async fn copy_bidirectional(
         copied = copying => return Ok(copied?),
         lost = detect_host_loss(endpoint, upstream) => lost,
     };
-    fail_if(lost.is_err(), &mut call);
+    fail_call_if(lost.is_err(), &mut call);
     lost
 }
 
-fn fail_if(has_failed: bool, call: &mut Option<&mut Call<'_>>) {
+fn fail_call_if(has_failed: bool, call: &mut Option<&mut CallTracker<'_>>) {
     if has_failed && let Some(call) = call {
         call.fail();
     }
@@ -211,7 +211,7 @@ fn fail_if(has_failed: bool, call: &mut Option<&mut Call<'_>>) {
 async fn detect_host_loss(endpoint: Socket<'_>, upstream: &Upstream) -> io::Result<()> {
     upstream.retired.cancelled().await;
     let endpoint = endpoint.tcp();
-    set_keepalive(endpoint, &KEEPALIVE_SHORT);
+    set_keepalive(endpoint, &TCP_KEEPALIVE_SHORT);
     // Boxed, so that it does not enlarge the task of every connection.
     Box::pin(wait_for_host_loss(endpoint, upstream)).await;
     Err(ErrorKind::TimedOut.into())
@@ -246,12 +246,13 @@ pub(in crate::builtin) async fn copy_up_to(
 ) -> Result<(), CopyError> {
     let chunk_bytes = match (from, to) {
         (Socket::Tcp(_), Socket::Tcp(_)) => CHUNK_BYTES,
-        _ => SYSCALL_BYTES_MAX,
+        _ => BYTES_PER_SYSCALL_MAX,
     };
     while *left > 0 {
         let room = usize::try_from(*left).map_or(chunk_bytes, |left| left.min(chunk_bytes));
         let step = poll_fn(|cx| {
-            CHUNK.with_borrow_mut(|chunk| poll_step(cx, from, to, &mut chunk[..room], left))
+            COPY_BUFFER
+                .with_borrow_mut(|chunk| poll_copy_chunk(cx, from, to, &mut chunk[..room], left))
         });
         let (count @ 1.., rest) = step.await? else {
             break;
@@ -270,7 +271,7 @@ pub(in crate::builtin) async fn copy_up_to(
 
 /// Reads once, and writes as much as the receiver accepts without waiting. Returns the number of
 /// bytes read, and those that are not written.
-fn poll_step(
+fn poll_copy_chunk(
     cx: &mut Context<'_>,
     from: Socket<'_>,
     to: Socket<'_>,

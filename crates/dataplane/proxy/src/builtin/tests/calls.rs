@@ -10,7 +10,7 @@ use super::{
     http::{CHUNKED, GET, ok, upgrade},
     *,
 };
-use crate::calls::Calls;
+use crate::calls::SourceCallCounts;
 
 /// Time after which a client gives up.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -18,16 +18,20 @@ const CLIENT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Call counts of one proxy, summed over its readings.
 #[derive(Default)]
 pub(super) struct CallTotals {
-    service: Calls,
+    service: SourceCallCounts,
     /// Total calls and errors of the instance.
     instance: [u64; 2],
 }
 
 impl CallTotals {
     /// Reads until the condition holds.
-    pub(super) async fn until(mut self, rig: &Rig, holds: impl Fn(&Calls) -> bool) -> Self {
+    pub(super) async fn until(
+        mut self,
+        rig: &Rig,
+        holds: impl Fn(&SourceCallCounts) -> bool,
+    ) -> Self {
         eventually("the calls", || {
-            let readout = rig.acceptor.0.meters.take(false);
+            let readout = rig.acceptor.0.meters.take_sample(false);
             let sum = &mut self.service;
             (sum.open, sum.waiting) = Default::default();
             for calls in readout.calls {

@@ -16,7 +16,7 @@ use super::{
     http::{GET, assert_status, early_responses::ACCEPTED, ok, post, read_head},
     *,
 };
-use crate::{builtin::plane::SHARE_IN_AGENT, test_data};
+use crate::{builtin::plane::IN_AGENT_DESCRIPTORS_DIVISOR, test_data};
 use sys::process::descriptors;
 
 /// A proxy that accepts tunnels.
@@ -207,10 +207,10 @@ async fn large_transfers_arrive_whole_in_both_directions_at_once() {
 async fn reset_of_either_side_reaches_the_other_as_a_reset() {
     let pair = Pair::start(ProxyMode::Tcp).await;
     let (client, mut server) = pair.connect().await;
-    tcp::connection::reset(client);
+    tcp::connection::close_with_reset(client);
     assert_eq!(read_to_end(&mut server).await, RESET);
     let (mut client, server) = pair.connect().await;
-    tcp::connection::reset(server);
+    tcp::connection::close_with_reset(server);
     assert_eq!(read_to_end(&mut client).await, RESET);
 }
 
@@ -531,7 +531,7 @@ async fn connect_timeout_applies_to_each_round_trip() {
     }));
     let tag = pair.instance.local_addr().unwrap().port().into();
     let tunnels = &pair.near.rig.acceptor.0.tunnels;
-    let opening = tunnels.open(address, tag, ROUND_TRIP * 19 / 10);
+    let opening = tunnels.open_stream(address, tag, ROUND_TRIP * 19 / 10);
     opening.await.unwrap();
 }
 
@@ -539,7 +539,9 @@ async fn connect_timeout_applies_to_each_round_trip() {
 async fn unfinished_handshakes_lock_no_host_out() {
     let mut pair = Pair::start(ProxyMode::Tcp).await;
     let mut strangers = Vec::new();
-    for _ in 0..limits::client_capacity::handshakes_max(descriptors::limit() / SHARE_IN_AGENT) {
+    for _ in 0..limits::client_capacity::handshakes_max(
+        descriptors::open_files_limit() / IN_AGENT_DESCRIPTORS_DIVISOR,
+    ) {
         let mut stranger = TcpStream::connect(pair.far.gossip).await.unwrap();
         stranger.write_all(&[0x16]).await.unwrap();
         strangers.push(stranger);
@@ -583,7 +585,7 @@ async fn response_to_an_unread_upload_reaches_the_client() {
     server.read_exact(&mut [0; 1000]).await.unwrap();
     let response = "HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n";
     send(&mut server, response).await;
-    tcp::connection::reset(server);
+    tcp::connection::close_with_reset(server);
     assert_status(&read_until(&mut from, "\r\n").await, 413);
     upload.abort();
 }
@@ -694,7 +696,7 @@ async fn only_the_host_of_the_client_counts_a_failure_behind_a_tunnel() {
         .expect(&pair.near.rig, 1, "reset")
         .await;
     assert_eq!(
-        pair.far.rig.acceptor.0.meters.take(false),
+        pair.far.rig.acceptor.0.meters.take_sample(false),
         crate::calls::CallSample::default()
     );
 }

@@ -2,9 +2,9 @@
 //! a session needs no connection of its own.
 //!
 //! A message consists of a session number (4 bytes), a length (2 bytes) and a datagram. A message
-//! with the special length [`CLOSE`] has no datagram. From the client it ends the session; from the
-//! server it reports that the instance refuses the session. Datagrams are dropped when the queue is
-//! full.
+//! with the special length [`CLOSE_MARKER_LENGTH`] has no datagram. From the client it ends the
+//! session; from the server it reports that the instance refuses the session. Datagrams are dropped
+//! when the queue is full.
 
 use std::{
     collections::HashMap,
@@ -28,14 +28,14 @@ use super::{TlsChannel, TunnelStream, Tunnels};
 use crate::{builtin::socket_options::set_socket_options, lock};
 
 /// Reserved length value that marks the end of a session instead of a datagram.
-const CLOSE: u16 = u16::MAX;
+const CLOSE_MARKER_LENGTH: u16 = u16::MAX;
 const HEADER_BYTES: usize = 6;
 /// Maximum size of the messages that wait for the stream.
 const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of replies that wait for the task of their session.
-const REPLIES_MAX: usize = 1024;
+const QUEUED_REPLIES_MAX: usize = 1024;
 /// Size of one read.
-const READ_BYTES: usize = 16 * 1024;
+const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Client side of one session. Dropping it ends the session.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl TunnelUdpSession {
         tunnels: &Arc<Tunnels>,
         unheard_max: Duration,
     ) -> Self {
-        let (replies_tx, replies_rx) = mpsc::channel(REPLIES_MAX);
+        let (replies_tx, replies_rx) = mpsc::channel(QUEUED_REPLIES_MAX);
         let handle = SessionHandle {
             replies_tx,
             refused: refused.clone(),
@@ -167,7 +167,7 @@ impl DatagramStream {
         unheard_max: Duration,
     ) {
         let carrying = async {
-            let stream = tunnels.open(address, tag, connect_timeout).await?;
+            let stream = tunnels.open_stream(address, tag, connect_timeout).await?;
             let channel = stream.channel();
             set_socket_options(channel.tcp_for_options(), Some(unheard_max));
             let deliver = |number, reply: Option<&[u8]>| {
@@ -192,7 +192,7 @@ impl DatagramStream {
                     .is_some()
             };
             tokio::select! {
-                exchanged = exchange(channel, &self.queue, deliver, is_done) => exchanged,
+                exchanged = exchange_messages(channel, &self.queue, deliver, is_done) => exchanged,
                 () = self.migrate_if_blackholed(&stream, &tunnels) => Ok(()),
             }
         };
@@ -215,7 +215,7 @@ impl DatagramStream {
             if !stream.is_blackholed(tunnels).await {
                 continue;
             }
-            stream.channel().retire();
+            stream.channel().mark_not_reusable();
             self.is_retired.store(true, Relaxed);
             let mut sessions = lock(&self.sessions);
             if let Some(sessions) = &mut *sessions {
@@ -232,7 +232,7 @@ impl DatagramStream {
 
 /// Sends the queue and passes received messages to `deliver`, until the peer ends the stream or,
 /// after a write, this side `is_done`.
-pub(in crate::builtin) async fn exchange(
+pub(in crate::builtin) async fn exchange_messages(
     channel: &TlsChannel,
     queue: &MessageQueue,
     mut deliver: impl FnMut(u32, Option<&[u8]>),
@@ -251,7 +251,7 @@ pub(in crate::builtin) async fn exchange(
         }
     };
     let receiving = async {
-        let (mut buffer, mut bytes) = (vec![0; READ_BYTES], Vec::new());
+        let (mut buffer, mut bytes) = (vec![0; READ_BUFFER_BYTES], Vec::new());
         while let count @ 1.. = channel.read(&mut buffer).await? {
             bytes.extend_from_slice(&buffer[..count]);
             let mut rest = &bytes[..];
@@ -274,7 +274,8 @@ pub(in crate::builtin) async fn exchange(
 /// Removes the first message from `bytes`, if it is complete.
 pub(super) fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
     let (&[number @ .., high, low], rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
-    let length = Some(u16::from_be_bytes([high, low])).filter(|length| *length != CLOSE);
+    let length =
+        Some(u16::from_be_bytes([high, low])).filter(|length| *length != CLOSE_MARKER_LENGTH);
     let (datagram, rest) = rest.split_at_checked(length.map_or(0, usize::from))?;
     *bytes = rest;
     Some((u32::from_be_bytes(number), length.map(|_| datagram)))
@@ -283,7 +284,9 @@ pub(super) fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a 
 impl MessageQueue {
     /// Adds a datagram, or the end of a session. Returns `false` if the queue is full.
     pub(in crate::builtin) fn push(&self, number: u32, datagram: Option<&[u8]>) -> bool {
-        let length = datagram.map_or(Ok(CLOSE), |datagram| u16::try_from(datagram.len()));
+        let length = datagram.map_or(Ok(CLOSE_MARKER_LENGTH), |datagram| {
+            u16::try_from(datagram.len())
+        });
         let mut bytes = lock(&self.bytes);
         // Close messages get a higher limit: if one is lost, its session holds a socket for as long
         // as the stream lasts.

@@ -183,7 +183,7 @@ impl<'a> Peer<'a> {
         near: tokio::net::TcpStream,
         mut socket: &'a UnixStream,
     ) -> (Self, TlsChannel) {
-        let tls = KEYRING.clients().next().and_then(Result::ok);
+        let tls = KEYRING.new_client_connections().next().and_then(Result::ok);
         let mut tls = tls.expect("a client");
         tls.set_buffer_limit(None);
         let greeting = async {
@@ -193,7 +193,7 @@ impl<'a> Peer<'a> {
                 tokio::task::yield_now().await;
             }
         };
-        let server = KEYRING.server().expect("a server");
+        let server = KEYRING.new_server_connection().expect("a server");
         let accepting = TlsChannel::establish(near, server, ([127, 0, 0, 1], 0).into());
         let ((), channel) = tokio::join!(greeting, accepting);
         let received = Vec::new();

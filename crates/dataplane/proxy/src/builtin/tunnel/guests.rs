@@ -16,13 +16,16 @@ use crate::{builtin::socket_options::set_socket_options, lock};
 /// Time within which the peer of a rechecked connection must acknowledge data or a keep-alive
 /// probe. It counts from the start of an outage, so it has to cover a short outage plus the backoff
 /// before the next retransmission.
-const RECHECK_TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECTION_RECHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum idle time of a guest's connection: less than the time before its first keep-alive probe.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(50);
 
 /// Returns the access rights of the guest with this key, unless its invitation has expired. The
 /// proxy checks this itself, since the agent may be down at that time.
-pub(super) fn valid_guest(settings: &routes::Tunnels, guest: Fingerprint) -> Option<&GuestAccess> {
+pub(super) fn unexpired_guest_access(
+    settings: &routes::Tunnels,
+    guest: Fingerprint,
+) -> Option<&GuestAccess> {
     let access = settings.trust.guests.get(&guest)?;
     (Timestamp::from(SystemTime::now()) < access.until).then_some(access)
 }
@@ -30,12 +33,12 @@ pub(super) fn valid_guest(settings: &routes::Tunnels, guest: Fingerprint) -> Opt
 impl Tunnels {
     /// Returns whether the peer of `channel` may open a stream to the instance port that `tag`
     /// identifies. Only guests may use targets on other hosts.
-    pub(in crate::builtin) fn may_use(&self, channel: &TlsChannel, tag: u64) -> bool {
+    pub(in crate::builtin) fn may_use_target(&self, channel: &TlsChannel, tag: u64) -> bool {
         let settings = lock(&self.settings).clone();
         let PeerIdentity::Guest(guest) = lock(&channel.peer).identity else {
             return settings.targets.contains_key(&tag);
         };
-        let both = valid_guest(&settings, guest).zip(settings.guest_targets.get(&tag));
+        let both = unexpired_guest_access(&settings, guest).zip(settings.guest_targets.get(&tag));
         both.is_some_and(|(access, target)| {
             access
                 .only
@@ -44,9 +47,9 @@ impl Tunnels {
     }
 
     /// Closes the connections of guests whose invitation has expired.
-    pub(super) fn cut_expired_guests(&self) {
+    pub(super) fn disconnect_expired_guests(&self) {
         let settings = lock(&self.settings).clone();
-        let has_expired = |guest: &Fingerprint| valid_guest(&settings, *guest).is_none();
+        let has_expired = |guest: &Fingerprint| unexpired_guest_access(&settings, *guest).is_none();
         if !settings.trust.guests.keys().any(has_expired) {
             return;
         }
@@ -66,7 +69,7 @@ pub struct GuestTunnels(pub(in crate::builtin) Arc<Tunnels>);
 impl GuestTunnels {
     /// Closes idle connections before they start sending keep-alive probes. A burst may leave
     /// hundreds.
-    pub fn trim(&self) {
+    pub fn close_long_idle_connections(&self) {
         for pool in lock(&self.0.pools).values() {
             pool.close_older_than(IDLE_TIME_MAX);
         }
@@ -77,17 +80,17 @@ impl GuestTunnels {
     pub fn recheck_connections(&self) {
         let channels = self.0.open_channels();
         for channel in &channels {
-            channel.retire();
+            channel.mark_not_reusable();
             let own = channel.tcp().local_addr();
             if own.is_ok_and(|own| bind_address::is_present(own.ip())) {
-                set_socket_options(channel.tcp(), Some(RECHECK_TIMEOUT));
+                set_socket_options(channel.tcp(), Some(CONNECTION_RECHECK_TIMEOUT));
             } else {
                 channel.force_close();
             }
         }
         let doubted = Vec::from_iter(channels.iter().map(Arc::downgrade));
         sys::task::spawn(async move {
-            tokio::time::sleep(2 * RECHECK_TIMEOUT).await;
+            tokio::time::sleep(2 * CONNECTION_RECHECK_TIMEOUT).await;
             // Connections that are still open have worked. Restore their default options, as they
             // may be idle for hours.
             for channel in doubted.iter().filter_map(Weak::upgrade) {

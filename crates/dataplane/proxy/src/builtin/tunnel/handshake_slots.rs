@@ -2,7 +2,7 @@
 //!
 //! A slow handshake of a distant host cannot be told from one that will never finish, so handshakes
 //! are not simply evicted by age. While all slots are taken, a new connection waits, unless a
-//! running handshake behaves as no working host would: see [`SlotTable::victim`].
+//! running handshake behaves as no working host would: see [`SlotTable::eviction_candidate`].
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -18,16 +18,16 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::outbound_handshakes::RUNNING_MAX;
+use super::outbound_handshakes::CONCURRENT_HANDSHAKES_MAX;
 use crate::lock;
 
 /// Time without progress after which a handshake may be evicted: longer than a round trip between
 /// any two hosts.
-const STALL_TIME: Duration = Duration::from_secs(1);
+const HANDSHAKE_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// If one IP address has more concurrent handshakes than this, they may be evicted. Twice the
 /// outbound limit of a host, since a host starts new handshakes while the last messages of earlier
 /// ones are still in flight.
-const PER_ADDRESS_MAX: usize = 2 * RUNNING_MAX;
+const HANDSHAKES_PER_ADDRESS_MAX: usize = 2 * CONCURRENT_HANDSHAKES_MAX;
 
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct HandshakeSlots {
@@ -72,8 +72,8 @@ impl HandshakeSlots {
         }
     }
 
-    /// Waits for a handshake slot. The wait is at most [`STALL_TIME`] unless other tasks are
-    /// waiting too. Cancel safe.
+    /// Waits for a handshake slot. The wait is at most [`HANDSHAKE_STALL_TIMEOUT`] unless other
+    /// tasks are waiting too. Cancel safe.
     pub(in crate::builtin) async fn acquire(
         self: &Arc<Self>,
         peer: IpAddr,
@@ -104,7 +104,7 @@ impl HandshakeSlots {
     ) -> Result<HandshakeSlot, Instant> {
         let (mut state, now) = (lock(&self.state), Instant::now());
         if state.running.len() >= self.count_max {
-            let victim = state.victim(now)?;
+            let victim = state.eviction_candidate(now)?;
             if let Some(evicted) = state.remove(victim) {
                 evicted.cancel();
             }
@@ -128,13 +128,17 @@ impl SlotTable {
     ///
     /// # Errors
     /// If there is none. The error is the time at which the oldest handshake counts as stalled.
-    fn victim(&self, now: Instant) -> Result<SlotKey, Instant> {
-        let first @ (stage, since, _) = *self.running.keys().next().ok_or(now + STALL_TIME)?;
-        let stalled = since + STALL_TIME;
+    fn eviction_candidate(&self, now: Instant) -> Result<SlotKey, Instant> {
+        let first @ (stage, since, _) = *self
+            .running
+            .keys()
+            .next()
+            .ok_or(now + HANDSHAKE_STALL_TIMEOUT)?;
+        let stalled = since + HANDSHAKE_STALL_TIMEOUT;
         if stage == HandshakeStage::Silent || stalled <= now {
             return Ok(first);
         }
-        let is_excessive = |(_, count): &(_, &usize)| **count > PER_ADDRESS_MAX;
+        let is_excessive = |(_, count): &(_, &usize)| **count > HANDSHAKES_PER_ADDRESS_MAX;
         let (address, _) = self.counts.iter().find(is_excessive).ok_or(stalled)?;
         let oldest = self.running.iter().find(|(_, (peer, _))| peer == address);
         oldest.map(|(key, _)| *key).ok_or(stalled)
@@ -153,7 +157,7 @@ impl SlotTable {
 
 impl HandshakeSlot {
     /// Records that the handshake is at this stage now.
-    pub(in crate::builtin) fn advance(&mut self, stage: HandshakeStage) {
+    pub(in crate::builtin) fn set_stage(&mut self, stage: HandshakeStage) {
         let running = &mut lock(&self.slots.state).running;
         if let Some(entry) = running.remove(&self.key) {
             self.key = (stage, Instant::now(), self.key.2);
@@ -187,7 +191,7 @@ mod tests {
         let slots = Arc::new(HandshakeSlots::new(SLOTS));
         let (start, round_trip) = (Instant::now(), Duration::from_millis(300));
         let mut handshakes = Vec::new();
-        for number in 0..12 * RUNNING_MAX {
+        for number in 0..12 * CONCURRENT_HANDSHAKES_MAX {
             let slot = slots
                 .acquire(address(number % 12), HandshakeStage::Greeted)
                 .await;
@@ -209,7 +213,7 @@ mod tests {
         for (stage, addresses, wait) in [
             (HandshakeStage::Silent, SLOTS, Duration::ZERO),
             (HandshakeStage::Greeted, 1, Duration::ZERO),
-            (HandshakeStage::Greeted, SLOTS, STALL_TIME),
+            (HandshakeStage::Greeted, SLOTS, HANDSHAKE_STALL_TIMEOUT),
         ] {
             let (slots, start) = (Arc::new(HandshakeSlots::new(SLOTS)), Instant::now());
             let mut host = slots.acquire(address(SLOTS), HandshakeStage::Silent).await;
@@ -218,7 +222,7 @@ mod tests {
                 strangers.push(slots.acquire(address(number % addresses), stage).await);
             }
             sleep(wait / 2).await;
-            host.advance(HandshakeStage::Greeted);
+            host.set_stage(HandshakeStage::Greeted);
             let _next = slots.acquire(address(SLOTS), HandshakeStage::Greeted).await;
             assert_eq!((slots.evicted_total(), start.elapsed()), (1, wait));
             assert!(strangers[0].evicted.is_cancelled() && !host.evicted.is_cancelled());

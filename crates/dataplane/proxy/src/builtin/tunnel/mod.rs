@@ -48,14 +48,14 @@ use std::{
 };
 
 use catalog::Fingerprint;
-use net::host_key::Pass;
+use net::host_key::GossipKeyProof;
 use tokio::sync::watch;
 
 pub use self::guests::GuestTunnels;
 use self::{handshake_slots::HandshakeSlots, outbound::TunnelPool, tls_config::Keyring};
 pub(super) use self::{
     outbound::TunnelStream,
-    tls_channel::{SYSCALL_BYTES_MAX, TlsChannel},
+    tls_channel::{BYTES_PER_SYSCALL_MAX, TlsChannel},
 };
 use super::{
     TunnelStatus,
@@ -100,7 +100,7 @@ pub(super) struct Tunnels {
     /// All open connections, so that key changes can be applied to them.
     channels: Mutex<Vec<Weak<TlsChannel>>>,
     /// The passes (proofs of a gossip key) of each peer host, shared by all its connections.
-    passes: Mutex<HashMap<Fingerprint, Weak<Mutex<Vec<Pass>>>>>,
+    passes: Mutex<HashMap<Fingerprint, Weak<Mutex<Vec<GossipKeyProof>>>>>,
     pub(super) handshakes: Arc<HandshakeSlots>,
     /// Number of inbound connections that are idle between streams.
     pub(super) idle_inbound: AtomicU64,
@@ -111,16 +111,16 @@ pub(super) struct Tunnels {
 }
 
 impl StreamRequest {
-    pub(super) const BYTES: usize = 10;
+    pub(super) const ENCODED_BYTES: usize = 10;
 
-    fn encode(self) -> [u8; Self::BYTES] {
-        let mut bytes = [0; Self::BYTES];
+    fn encode(self) -> [u8; Self::ENCODED_BYTES] {
+        let mut bytes = [0; Self::ENCODED_BYTES];
         bytes[..8].copy_from_slice(&self.tag.to_be_bytes());
         bytes[8..].copy_from_slice(&self.gossip_port.to_be_bytes());
         bytes
     }
 
-    pub(super) fn decode([tag @ .., high, low]: [u8; Self::BYTES]) -> Self {
+    pub(super) fn decode([tag @ .., high, low]: [u8; Self::ENCODED_BYTES]) -> Self {
         Self {
             tag: u64::from_be_bytes(tag),
             gossip_port: u16::from_be_bytes([high, low]),
@@ -161,7 +161,9 @@ impl Tunnels {
         if has_other_identity {
             // Stop reusing the open connections: new streams need connections that were
             // authenticated with the new key.
-            self.open_channels().iter().for_each(|open| open.retire());
+            self.open_channels()
+                .iter()
+                .for_each(|open| open.mark_not_reusable());
         }
         if have_keys_changed || before.trust != settings.trust {
             self.revalidate_connections(have_keys_changed);
@@ -169,9 +171,10 @@ impl Tunnels {
     }
 
     /// Closes expired connections, and forgets closed ones.
-    pub(super) fn sweep(&self, now: Instant) {
-        self.cut_expired_guests();
-        lock(&self.pools).retain(|_, pool| pool.sweep(now) || Arc::strong_count(pool) > 1);
+    pub(super) fn close_expired_connections(&self, now: Instant) {
+        self.disconnect_expired_guests();
+        lock(&self.pools)
+            .retain(|_, pool| pool.close_expired_connections(now) || Arc::strong_count(pool) > 1);
         lock(&self.channels).retain(|channel| channel.strong_count() > 0);
         lock(&self.passes).retain(|_, passes| passes.strong_count() > 0);
     }
@@ -187,7 +190,7 @@ impl Tunnels {
         let pools = lock(&self.pools);
         let failures = pools
             .iter()
-            .filter_map(|(address, pool)| Some((*address, pool.failure()?)));
+            .filter_map(|(address, pool)| Some((*address, pool.last_handshake_failure()?)));
         Some(TunnelStatus {
             connections_open: lock(&self.channels).len() as u64,
             handshakes_total: self.handshakes_total.load(Relaxed),

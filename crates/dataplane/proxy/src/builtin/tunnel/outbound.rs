@@ -22,33 +22,35 @@ use super::{
     tls_channel::PeerIdentity,
 };
 use crate::{
-    builtin::socket_options::{KEEPALIVE_RELAX_DELAY, set_socket_options, with_io_timeout},
+    builtin::socket_options::{
+        DEFAULT_KEEPALIVE_RESTORE_DELAY, set_socket_options, with_io_timeout,
+    },
     lock,
 };
 
 /// Maximum idle time of a connection.
 pub(in crate::builtin) const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of idle connections to one host.
-const IDLE_PER_HOST_MAX: usize = 512;
+const IDLE_CONNECTIONS_PER_HOST_MAX: usize = 512;
 /// Number of new connections that a stream tries. More than one, since an agent or proxy that is
 /// exiting closes those that it has just accepted.
-const ATTEMPTS_MAX: usize = 3;
+const CONNECT_ATTEMPTS_MAX: usize = 3;
 /// Time for the server to end a stream that the client has closed.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+const STREAM_FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of bytes that the tunnel server can always forward without waiting for the instance to
 /// read: the smallest socket send buffer of Linux.
-const BUFFERED_BYTES_MAX: usize = 16 * 1024;
+const SERVER_SEND_BUFFER_BYTES: usize = 16 * 1024;
 /// Time after which unanswered data is checked for missing ACKs. Most responses arrive earlier, and
 /// so cost nothing.
 const ACK_CHECK_DELAY: Duration = Duration::from_millis(200);
 /// When one connection to a host turns out to be closed, idle ones that were used within this time
 /// are still kept.
-const FRESH_TIME: Duration = Duration::from_secs(1);
+const RECENTLY_USED_WINDOW: Duration = Duration::from_secs(1);
 /// How long the status shows a failed handshake, unless a later one succeeds.
-const FAILURE_HOLD: Duration = Duration::from_secs(30);
+const HANDSHAKE_FAILURE_TTL: Duration = Duration::from_secs(30);
 
 /// Number of idle outbound tunnel connections in this process.
-static IDLE_COUNT: AtomicUsize = AtomicUsize::new(0);
+static IDLE_CONNECTION_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// Stream to an instance of another host. Dropping it ends the stream, and frees its connection for
 /// the next one.
@@ -85,7 +87,7 @@ impl Tunnels {
     ///
     /// # Errors
     /// `ConnectionRefused` if the host refuses the stream; any other if there is no tunnel to it.
-    pub(in crate::builtin) async fn open(
+    pub(in crate::builtin) async fn open_stream(
         &self,
         address: SocketAddr,
         tag: u64,
@@ -107,7 +109,7 @@ impl Tunnels {
                 None => {
                     attempts += 1;
                     // Boxed, so that the handshake does not enlarge the task of every connection.
-                    Box::pin(self.add_channel(address, &pool, step_timeout)).await
+                    Box::pin(self.connect_or_take_idle(address, &pool, step_timeout)).await
                 }
             };
             let requested = async {
@@ -115,7 +117,7 @@ impl Tunnels {
                 let answered = async {
                     tokio::select! {
                         biased;
-                        verdict = self.request(&channel, StreamRequest { tag, gossip_port }) => verdict,
+                        verdict = self.send_stream_request(&channel, StreamRequest { tag, gossip_port }) => verdict,
                         // A firewall cannot have forgotten a connection that was just opened.
                         true = self.is_blackholed(&channel, &pool), if was_idle => {
                             // Reset the connection, so that the request cannot arrive late.
@@ -129,7 +131,7 @@ impl Tunnels {
             };
             let requested = requested.await;
             if !was_idle {
-                pool.note_handshake(requested.as_ref().err());
+                pool.record_handshake_result(requested.as_ref().err());
             }
             match requested {
                 Ok((channel, verdict)) => {
@@ -141,10 +143,10 @@ impl Tunnels {
                         None => Ok(stream),
                     };
                 }
-                Err(error) if is_closed(&error) && attempts < ATTEMPTS_MAX => {
+                Err(error) if is_closed(&error) && attempts < CONNECT_ATTEMPTS_MAX => {
                     // Drop the older pooled connections too: a firewall may reset each of them, and
                     // finding out would cost one round trip each.
-                    pool.close_older_than(FRESH_TIME);
+                    pool.close_older_than(RECENTLY_USED_WINDOW);
                 }
                 Err(error) => {
                     // The other connections may be dead, too, unless they have just worked.
@@ -164,9 +166,9 @@ impl Tunnels {
         let address = lock(&channel.peer).address;
         // Boxed, so that it does not enlarge the task of every connection.
         let is_forgotten = Box::pin(async {
-            is_overdue(channel).await
+            has_overdue_acks(channel).await
                 && self.is_reachable(address, pool, sent).await
-                && is_overdue(channel).await
+                && has_overdue_acks(channel).await
         });
         let is_forgotten = is_forgotten.await;
         if is_forgotten {
@@ -187,7 +189,7 @@ impl Tunnels {
     }
 
     /// Returns a new connection, or one that has become idle during the wait for other handshakes.
-    async fn add_channel(
+    async fn connect_or_take_idle(
         &self,
         address: SocketAddr,
         pool: &TunnelPool,
@@ -215,7 +217,11 @@ impl Tunnels {
     ) -> io::Result<Arc<TlsChannel>> {
         let mut rejection =
             io::Error::new(ErrorKind::PermissionDenied, "this host has no gossip key");
-        for client in self.keyring().iter().flat_map(|keyring| keyring.clients()) {
+        for client in self
+            .keyring()
+            .iter()
+            .flat_map(|keyring| keyring.new_client_connections())
+        {
             // Create the TLS ClientHello before connecting, so that the peer's agent does not have
             // to wait for it.
             let client = client?;
@@ -230,13 +236,13 @@ impl Tunnels {
             };
             set_socket_options(&tcp, None);
             match queue
-                .wait(step_timeout, TlsChannel::establish(tcp, client, address))
+                .wait_for_response(step_timeout, TlsChannel::establish(tcp, client, address))
                 .await
             {
                 Ok(channel) => {
                     let channel = self.register(channel)?;
                     if matches!(lock(&channel.peer).identity, PeerIdentity::Unproven(_)) {
-                        self.send_passes(&channel).await?;
+                        self.send_key_proofs(&channel).await?;
                     }
                     return Ok(channel);
                 }
@@ -260,9 +266,13 @@ impl Tunnels {
     }
 
     /// Sends a stream request, and returns the server's response byte.
-    async fn request(&self, channel: &TlsChannel, request: StreamRequest) -> io::Result<u8> {
+    async fn send_stream_request(
+        &self,
+        channel: &TlsChannel,
+        request: StreamRequest,
+    ) -> io::Result<u8> {
         channel.write(&request.encode()).await?;
-        self.check_passes(channel).await?;
+        self.verify_key_proofs(channel).await?;
         let [verdict] = channel
             .read_array()
             .await?
@@ -274,9 +284,9 @@ impl Tunnels {
 /// Returns whether the peer fails to acknowledge the data in flight. Always `false` except on
 /// Linux.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
-async fn is_overdue(channel: &TlsChannel) -> bool {
+async fn has_overdue_acks(channel: &TlsChannel) -> bool {
     #[cfg(target_os = "linux")]
-    return crate::tcp_acks::are_overdue(channel.tcp()).await;
+    return crate::tcp_acks::are_acks_overdue(channel.tcp()).await;
     #[cfg(not(target_os = "linux"))]
     false
 }
@@ -317,8 +327,8 @@ impl Drop for TunnelStream {
         // The server may still be forwarding a long stream to a slow instance, and the next request
         // would wait for that. So run an extra, empty stream: its end shows that the server is
         // done.
-        let is_long = self.channel.sent_bytes() > BUFFERED_BYTES_MAX;
-        let mut release = PendingRelease {
+        let is_long = self.channel.sent_bytes() > SERVER_SEND_BUFFER_BYTES;
+        let mut release = PendingPoolReturn {
             channel: self.channel.clone(),
             pool: self.pool.clone(),
             streams: if is_long { 2 } else { 1 },
@@ -329,21 +339,21 @@ impl Drop for TunnelStream {
             && let Ok(runtime) = Handle::try_current()
         {
             runtime.spawn(async move {
-                timeout(FINISH_TIMEOUT, poll_fn(move |cx| release.poll(cx))).await
+                timeout(STREAM_FINISH_TIMEOUT, poll_fn(move |cx| release.poll(cx))).await
             });
         }
     }
 }
 
 /// Connection on its way back to the pool, after its stream was dropped.
-struct PendingRelease {
+struct PendingPoolReturn {
     channel: Arc<TlsChannel>,
     pool: Arc<TunnelPool>,
     /// Number of streams that both sides have yet to end.
     streams: usize,
 }
 
-impl PendingRelease {
+impl PendingPoolReturn {
     /// Completes when the connection is in the pool, or has failed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while self.streams > 0 {
@@ -382,16 +392,17 @@ impl TunnelPool {
 
     fn put(&self, channel: Arc<TlsChannel>) {
         let mut idle = lock(&self.idle);
-        let has_room = idle.len() < IDLE_PER_HOST_MAX && IDLE_COUNT.load(Relaxed) < self.idle_max;
+        let has_room = idle.len() < IDLE_CONNECTIONS_PER_HOST_MAX
+            && IDLE_CONNECTION_COUNT.load(Relaxed) < self.idle_max;
         if has_room && !channel.is_retired() {
-            IDLE_COUNT.fetch_add(1, Relaxed);
+            IDLE_CONNECTION_COUNT.fetch_add(1, Relaxed);
             let since = Instant::now();
             idle.push(IdleChannel { channel, since });
         }
     }
 
     /// Records whether the host has rejected a new connection.
-    fn note_handshake(&self, error: Option<&io::Error>) {
+    fn record_handshake_result(&self, error: Option<&io::Error>) {
         let rejection = error.filter(|error| error.kind() == ErrorKind::PermissionDenied);
         *lock(&self.failure) = rejection.map(|error| (Instant::now(), error.to_string()));
     }
@@ -408,13 +419,13 @@ impl TunnelPool {
     /// Closes connections that have expired or that the server has closed, and restores the default
     /// keep-alive on the others. Returns whether the pool still has a connection or a failure to
     /// report.
-    pub(super) fn sweep(&self, now: Instant) -> bool {
+    pub(super) fn close_expired_connections(&self, now: Instant) -> bool {
         let mut idle = lock(&self.idle);
         idle.retain(|idle| {
             now.saturating_duration_since(idle.since) < IDLE_TIME_MAX && idle.channel.is_reusable()
         });
         for IdleChannel { channel, since } in idle.iter() {
-            if now.saturating_duration_since(*since) < KEEPALIVE_RELAX_DELAY {
+            if now.saturating_duration_since(*since) < DEFAULT_KEEPALIVE_RESTORE_DELAY {
                 continue;
             }
             let had_other_options = channel.has_custom_options.swap(false, Relaxed);
@@ -423,18 +434,19 @@ impl TunnelPool {
             }
         }
         let mut failure = lock(&self.failure);
-        failure.take_if(|(since, _)| now.saturating_duration_since(*since) >= FAILURE_HOLD);
+        failure
+            .take_if(|(since, _)| now.saturating_duration_since(*since) >= HANDSHAKE_FAILURE_TTL);
         !idle.is_empty() || failure.is_some()
     }
 
     /// Reason why the host has rejected the last handshake, if it has.
-    pub(super) fn failure(&self) -> Option<String> {
+    pub(super) fn last_handshake_failure(&self) -> Option<String> {
         lock(&self.failure).clone().map(|(_, reason)| reason)
     }
 }
 
 impl Drop for IdleChannel {
     fn drop(&mut self) {
-        IDLE_COUNT.fetch_sub(1, Relaxed);
+        IDLE_CONNECTION_COUNT.fetch_sub(1, Relaxed);
     }
 }

@@ -18,9 +18,9 @@ use tokio::{
 use crate::lock;
 
 /// Maximum number of concurrent handshakes.
-pub(super) const RUNNING_MAX: usize = 64;
+pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 64;
 /// Maximum wait for the response to one handshake while others succeed.
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(8);
+const HANDSHAKE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(super) struct HandshakeQueue {
@@ -31,7 +31,7 @@ pub(super) struct HandshakeQueue {
 impl HandshakeQueue {
     pub(super) fn new() -> Self {
         Self {
-            permits: Semaphore::new(RUNNING_MAX),
+            permits: Semaphore::new(CONCURRENT_HANDSHAKES_MAX),
             last_success: Mutex::new(Instant::now()),
         }
     }
@@ -61,7 +61,7 @@ impl HandshakeQueue {
     /// # Errors
     /// Any error of `answer`; `TimedOut` if no handshake has succeeded during the last
     /// `stall_timeout` of the wait.
-    pub(super) async fn wait<T>(
+    pub(super) async fn wait_for_response<T>(
         &self,
         stall_timeout: Duration,
         answer: impl Future<Output = io::Result<T>>,
@@ -72,7 +72,8 @@ impl HandshakeQueue {
             if let Ok(answer) = timeout_at(deadline, &mut answer).await {
                 return answer;
             }
-            deadline = (*lock(&self.last_success) + stall_timeout).min(start + RESPONSE_TIME_MAX);
+            deadline =
+                (*lock(&self.last_success) + stall_timeout).min(start + HANDSHAKE_RESPONSE_TIMEOUT);
         }
         Err(ErrorKind::TimedOut.into())
     }
@@ -117,7 +118,10 @@ mod tests {
         let queue = HandshakeQueue::new();
         let wait = async || {
             let (start, never) = (Instant::now(), std::future::pending::<io::Result<()>>());
-            queue.wait(STALL_TIMEOUT, never).await.unwrap_err();
+            queue
+                .wait_for_response(STALL_TIMEOUT, never)
+                .await
+                .unwrap_err();
             start.elapsed()
         };
         assert_eq!(wait().await, STALL_TIMEOUT);

@@ -19,27 +19,27 @@ use std::{
 };
 
 use catalog::{Fingerprint, TunnelKey, TunnelTrust};
-use net::host_key::Pass;
+use net::host_key::GossipKeyProof;
 use sys::backoff::Backoff;
 use tokio::time::{sleep_until, timeout};
 
 use super::{
     TlsChannel, Tunnels,
-    guests::valid_guest,
+    guests::unexpired_guest_access,
     outbound_handshakes::HandshakeQueue,
-    tls_channel::{Passes, PeerIdentity},
+    tls_channel::{PeerIdentity, SharedKeyProofs},
 };
 use crate::lock;
 
 /// Time for a peer to prove a valid key after the key of its connections is retired.
-const PROOF_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 4 } else { 9 });
-/// Initial and maximum backoff between attempts within `PROOF_TIMEOUT`.
-const PROOF_RETRY_MIN: Duration = Duration::from_millis(100);
-const PROOF_RETRY_MAX: Duration = Duration::from_secs(1);
+const REAUTH_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 4 } else { 9 });
+/// Initial and maximum backoff between attempts within `REAUTH_TIMEOUT`.
+const REAUTH_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const REAUTH_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Trust in a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Trust {
+enum PeerTrust {
     Valid,
     /// The peer has not proved a valid key, but may have one by now.
     Doubtful,
@@ -47,35 +47,35 @@ enum Trust {
 }
 
 impl Tunnels {
-    fn trust(&self, identity: &PeerIdentity) -> Trust {
+    fn evaluate_identity(&self, identity: &PeerIdentity) -> PeerTrust {
         let Some(keyring) = self.keyring() else {
-            return Trust::Doubtful;
+            return PeerTrust::Doubtful;
         };
         let is_valid = match identity {
-            PeerIdentity::Shared(pair) => keyring.has_shared(*pair),
+            PeerIdentity::Shared(pair) => keyring.has_shared_key(*pair),
             PeerIdentity::Unproven(host) | PeerIdentity::Host(host, _)
                 if self.is_expelled(*host) =>
             {
-                return Trust::Expelled;
+                return PeerTrust::Expelled;
             }
             // The connection carries no data before its passes are checked.
             PeerIdentity::Unproven(_) => true,
-            PeerIdentity::Host(host, passes) => keyring.accepts(*host, &lock(passes)),
+            PeerIdentity::Host(host, passes) => keyring.accepts_key_proofs(*host, &lock(passes)),
             PeerIdentity::Guest(guest) if self.guest_key(*guest).is_none() => {
-                return Trust::Expelled;
+                return PeerTrust::Expelled;
             }
             PeerIdentity::Guest(_) => true,
         };
         if is_valid {
-            Trust::Valid
+            PeerTrust::Valid
         } else {
-            Trust::Doubtful
+            PeerTrust::Doubtful
         }
     }
 
-    fn trust_of(&self, channel: &TlsChannel) -> Trust {
+    fn evaluate_channel_peer(&self, channel: &TlsChannel) -> PeerTrust {
         let identity = lock(&channel.peer).identity.clone();
-        self.trust(&identity)
+        self.evaluate_identity(&identity)
     }
 
     fn is_expelled(&self, host: Fingerprint) -> bool {
@@ -85,7 +85,7 @@ impl Tunnels {
     /// Returns the key with which this host makes its pass (proof of identity) for a guest; `None`
     /// if the guest's invitation is not valid.
     fn guest_key(&self, guest: Fingerprint) -> Option<TunnelKey> {
-        valid_guest(&lock(&self.settings), guest).map(|access| access.key.clone())
+        unexpired_guest_access(&lock(&self.settings), guest).map(|access| access.key.clone())
     }
 
     /// Registers a new connection, so that changes of the keys apply to it.
@@ -97,16 +97,16 @@ impl Tunnels {
         lock(&self.channels).push(Arc::downgrade(&channel));
         // Check only after registering: an earlier key change has missed this connection, and a
         // later one will see it.
-        self.require_valid(&channel)?;
+        self.require_trusted_peer(&channel)?;
         self.handshakes_total.fetch_add(1, Relaxed);
         Ok(channel)
     }
 
-    fn require_valid(&self, channel: &TlsChannel) -> io::Result<()> {
-        match self.trust_of(channel) {
-            Trust::Valid => Ok(()),
-            Trust::Doubtful => Err(permission_denied("they have no common gossip key")),
-            Trust::Expelled => Err(permission_denied("the other host was expelled")),
+    fn require_trusted_peer(&self, channel: &TlsChannel) -> io::Result<()> {
+        match self.evaluate_channel_peer(channel) {
+            PeerTrust::Valid => Ok(()),
+            PeerTrust::Doubtful => Err(permission_denied("they have no common gossip key")),
+            PeerTrust::Expelled => Err(permission_denied("the other host was expelled")),
         }
     }
 
@@ -114,12 +114,12 @@ impl Tunnels {
     ///
     /// # Errors
     /// `PermissionDenied` if the client is not trusted. Any other if the connection fails.
-    pub(in crate::builtin) async fn admit(
+    pub(in crate::builtin) async fn authenticate_client(
         &self,
         channel: TlsChannel,
     ) -> io::Result<Arc<TlsChannel>> {
-        match self.check_passes(&channel).await {
-            Ok(true) => self.send_passes(&channel).await?,
+        match self.verify_key_proofs(&channel).await {
+            Ok(true) => self.send_key_proofs(&channel).await?,
             Ok(false) => {}
             Err(error) => {
                 // Reject the client with an empty list of passes, and close gracefully. Closing
@@ -133,11 +133,11 @@ impl Tunnels {
     }
 
     /// Sends this host's passes (proofs of a gossip key), preceded by their count.
-    pub(super) async fn send_passes(&self, channel: &TlsChannel) -> io::Result<()> {
+    pub(super) async fn send_key_proofs(&self, channel: &TlsChannel) -> io::Result<()> {
         let identity = lock(&channel.peer).identity.clone();
         let passes = self.keyring().map(|keyring| match identity {
-            PeerIdentity::Guest(guest) => keyring.passes_for(self.guest_key(guest).as_slice()),
-            _ => keyring.passes(),
+            PeerIdentity::Guest(guest) => keyring.key_proofs_for(self.guest_key(guest).as_slice()),
+            _ => keyring.key_proofs(),
         });
         let passes = passes.unwrap_or_default();
         let mut bytes = vec![u8::try_from(passes.len()).map_err(io::Error::other)?];
@@ -151,7 +151,7 @@ impl Tunnels {
     /// # Errors
     /// `PermissionDenied` if the peer is not trusted, or refuses this host. Any other if the
     /// connection fails.
-    pub(super) async fn check_passes(&self, channel: &TlsChannel) -> io::Result<bool> {
+    pub(super) async fn verify_key_proofs(&self, channel: &TlsChannel) -> io::Result<bool> {
         let PeerIdentity::Unproven(host) = lock(&channel.peer).identity else {
             return Ok(false);
         };
@@ -163,7 +163,7 @@ impl Tunnels {
         }
         let mut received = Vec::new();
         for _ in 0..count {
-            received.push(Pass(read_array(channel).await?));
+            received.push(GossipKeyProof(read_array(channel).await?));
         }
         // Only a client can be a guest, since guests serve nothing.
         let is_client = !lock(&channel.peer).is_server;
@@ -173,13 +173,18 @@ impl Tunnels {
         }
         lock(&channel.peer).identity =
             PeerIdentity::Host(host, Arc::new(Mutex::new(received.clone())));
-        self.require_valid(channel)?;
-        lock(&channel.peer).identity = PeerIdentity::Host(host, self.renew_passes(host, received));
+        self.require_trusted_peer(channel)?;
+        lock(&channel.peer).identity =
+            PeerIdentity::Host(host, self.replace_key_proofs(host, received));
         Ok(true)
     }
 
     /// Replaces the stored passes (proofs of a gossip key) of a host, for all its connections.
-    fn renew_passes(&self, host: Fingerprint, received: Vec<Pass>) -> Passes {
+    fn replace_key_proofs(
+        &self,
+        host: Fingerprint,
+        received: Vec<GossipKeyProof>,
+    ) -> SharedKeyProofs {
         let mut by_host = lock(&self.passes);
         let passes = by_host.get(&host).and_then(Weak::upgrade);
         let passes = passes.unwrap_or_default();
@@ -193,14 +198,14 @@ impl Tunnels {
         let mut to_call = BTreeMap::<SocketAddr, Vec<Weak<TlsChannel>>>::new();
         for channel in self.open_channels() {
             let peer = lock(&channel.peer).clone();
-            match self.trust(&peer.identity) {
-                Trust::Expelled => channel.force_close(),
-                Trust::Doubtful => {
-                    channel.retire();
+            match self.evaluate_identity(&peer.identity) {
+                PeerTrust::Expelled => channel.force_close(),
+                PeerTrust::Doubtful => {
+                    channel.mark_not_reusable();
                     let doubtful = to_call.entry(peer.address).or_default();
                     doubtful.push(Arc::downgrade(&channel));
                 }
-                Trust::Valid => {
+                PeerTrust::Valid => {
                     let has_host_key = !matches!(peer.identity, PeerIdentity::Shared(_));
                     if have_keys_changed && peer.is_server && has_host_key {
                         to_call.entry(peer.address).or_default();
@@ -209,7 +214,7 @@ impl Tunnels {
             }
         }
         for (address, doubtful) in to_call {
-            sys::task::spawn(self.clone().renew_trust(address, doubtful));
+            sys::task::spawn(self.clone().reauthenticate_peer(address, doubtful));
         }
     }
 
@@ -226,7 +231,7 @@ impl Tunnels {
             let identity = lock(&channel.peer).identity.clone();
             // A peer without a host key may be the expelled one.
             let is_suspect = has_expelled && matches!(identity, PeerIdentity::Shared(_));
-            if is_suspect || self.trust(&identity) == Trust::Expelled {
+            if is_suspect || self.evaluate_identity(&identity) == PeerTrust::Expelled {
                 channel.force_close();
             }
         }
@@ -234,13 +239,19 @@ impl Tunnels {
 
     /// Reconnects to a host until its `doubtful` connections are valid again, and closes those that
     /// are still invalid after the timeout.
-    async fn renew_trust(self: Arc<Self>, address: SocketAddr, doubtful: Vec<Weak<TlsChannel>>) {
+    async fn reauthenticate_peer(
+        self: Arc<Self>,
+        address: SocketAddr,
+        doubtful: Vec<Weak<TlsChannel>>,
+    ) {
         let invalid = || {
             let open = doubtful.iter().filter_map(Weak::upgrade);
-            Vec::from_iter(open.filter(|channel| self.trust_of(channel) != Trust::Valid))
+            Vec::from_iter(
+                open.filter(|channel| self.evaluate_channel_peer(channel) != PeerTrust::Valid),
+            )
         };
         let renewing = async {
-            let mut retries = Backoff::new(PROOF_RETRY_MIN, PROOF_RETRY_MAX);
+            let mut retries = Backoff::new(REAUTH_BACKOFF_MIN, REAUTH_BACKOFF_MAX);
             loop {
                 // A rejection is not final: the peer's proxy may get the same keys in a moment.
                 if let Ok(identity) = self.probe_identity(address).await {
@@ -253,7 +264,7 @@ impl Tunnels {
             }
         };
         // Whether or not this times out, the connections are checked below.
-        let _ = timeout(PROOF_TIMEOUT, renewing).await;
+        let _ = timeout(REAUTH_TIMEOUT, renewing).await;
         let invalid = invalid();
         if !invalid.is_empty() {
             tracing::info!(peer = %address, "closing tunnels of a host without a valid gossip key");
@@ -265,8 +276,8 @@ impl Tunnels {
     /// has proved.
     async fn probe_identity(&self, address: SocketAddr) -> io::Result<PeerIdentity> {
         let queue = HandshakeQueue::new();
-        let channel = self.connect(address, &queue, PROOF_TIMEOUT).await?;
-        self.check_passes(&channel).await?;
+        let channel = self.connect(address, &queue, REAUTH_TIMEOUT).await?;
+        self.verify_key_proofs(&channel).await?;
         Ok(lock(&channel.peer).identity.clone())
     }
 

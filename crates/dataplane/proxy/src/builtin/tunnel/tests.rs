@@ -30,7 +30,7 @@ async fn handshake(client: rustls::Connection, server: &Keyring) -> [Option<Peer
     let (far, peer) = listener.accept().await.unwrap();
     let (client, server) = tokio::join!(
         TlsChannel::establish(near, client, address),
-        TlsChannel::establish(far, server.server().unwrap(), peer)
+        TlsChannel::establish(far, server.new_server_connection().unwrap(), peer)
     );
     [client, server].map(|side| Some(lock(&side.ok()?.peer).identity.clone()))
 }
@@ -42,7 +42,7 @@ async fn peer_without_a_host_key_needs_the_pair_of_a_common_key() {
         let client = keyring(&["next", "current"], client_key);
         let server = keyring(&["old", "current"], server_key);
         let mut outcomes = Vec::new();
-        for client in client.clients() {
+        for client in client.new_client_connections() {
             let sides = handshake(client.unwrap(), &server).await;
             outcomes
                 .push(sides.map(
@@ -55,7 +55,10 @@ async fn peer_without_a_host_key_needs_the_pair_of_a_common_key() {
 
 #[tokio::test]
 async fn hosts_with_host_keys_prove_those() {
-    let client = keyring(&["key"], Some(1)).clients().next().unwrap();
+    let client = keyring(&["key"], Some(1))
+        .new_client_connections()
+        .next()
+        .unwrap();
     let sides = handshake(client.unwrap(), &keyring(&["key"], Some(2))).await;
     let proved = sides.map(|side| match side {
         Some(PeerIdentity::Unproven(host)) => host,
@@ -73,11 +76,17 @@ async fn server_rejects_a_client_without_a_private_key() {
         (&stranger, &stranger, false),
         (&stranger, &member, false),
     ] {
-        let [_, seen] = handshake(cluster.impostor(own, presented), &cluster).await;
-        let is_valid = matches!(seen, Some(PeerIdentity::Shared(pair)) if cluster.has_shared(pair));
+        let [_, seen] =
+            handshake(cluster.client_with_mismatched_key(own, presented), &cluster).await;
+        let is_valid =
+            matches!(seen, Some(PeerIdentity::Shared(pair)) if cluster.has_shared_key(pair));
         assert_eq!(is_valid, is_accepted);
     }
     let cluster = keyring(&["cluster"], Some(1));
-    let [_, seen] = handshake(cluster.impostor(&host_pair(3), &host_pair(2)), &cluster).await;
+    let [_, seen] = handshake(
+        cluster.client_with_mismatched_key(&host_pair(3), &host_pair(2)),
+        &cluster,
+    )
+    .await;
     assert!(seen.is_none(), "{seen:?}");
 }

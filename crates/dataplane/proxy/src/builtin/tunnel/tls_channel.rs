@@ -1,8 +1,8 @@
 //! TLS connection between two proxies, which carries one stream after the other.
 //!
 //! Its plain text consists of frames. Each begins with a big-endian number of four bytes: the
-//! length of the data that follows, or a [`Signal`]. A stream is over when both sides have sent
-//! [`Signal::End`]. A connection that closes earlier resets its stream.
+//! length of the data that follows, or a [`ControlFrame`]. A stream is over when both sides have
+//! sent [`ControlFrame::End`]. A connection that closes earlier resets its stream.
 
 use std::{
     cell::RefCell,
@@ -17,7 +17,7 @@ use std::{
 };
 
 use catalog::Fingerprint;
-use net::host_key::{Pass, peer_fingerprint};
+use net::host_key::{GossipKeyProof, peer_fingerprint};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
@@ -28,29 +28,29 @@ use crate::{
 };
 
 /// Maximum length of the data in a frame.
-const DATA_BYTES_MAX: usize = 64 * 1024;
+const FRAME_DATA_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of bytes that one system call reads from the socket, and of data that one writes
 /// to it. Large, because each call costs extra work in the TCP stack of both hosts: for an ACK, or
 /// for a final partial segment.
-pub(in crate::builtin) const SYSCALL_BYTES_MAX: usize = 4 * DATA_BYTES_MAX;
-const FRAMES_PER_SYSCALL: usize = SYSCALL_BYTES_MAX / DATA_BYTES_MAX;
+pub(in crate::builtin) const BYTES_PER_SYSCALL_MAX: usize = 4 * FRAME_DATA_BYTES_MAX;
+const FRAMES_PER_SYSCALL: usize = BYTES_PER_SYSCALL_MAX / FRAME_DATA_BYTES_MAX;
 /// Minimum size of a read from the socket.
 const READ_BYTES_MIN: usize = 4 * 1024;
 
 thread_local! {
-    static ENCRYPTED: RefCell<Box<[u8]>> = RefCell::new(vec![0; SYSCALL_BYTES_MAX].into_boxed_slice());
+    static CIPHERTEXT_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BYTES_PER_SYSCALL_MAX].into_boxed_slice());
 }
 
 /// Frames without data. A receiver ignores those that it does not know.
 #[derive(Debug, Clone, Copy)]
 #[repr(u32)]
-enum Signal {
+enum ControlFrame {
     /// The sender closes its half of the stream.
     End = 0,
     /// The sender accepts no further stream, so the connection should be closed instead of pooled.
     Last = u32::MAX,
     /// Asks the server to send the instance a TCP ACK at once, since the client is waiting for the
-    /// rest of a message: see [`crate::builtin::link::Socket::acknowledge`].
+    /// rest of a message: see [`crate::builtin::link::Socket::send_quick_ack`].
     Acknowledge = u32::MAX - 1,
 }
 
@@ -83,12 +83,12 @@ pub(super) enum PeerIdentity {
     /// A host key whose passes (proofs of a gossip key) have not arrived yet.
     Unproven(Fingerprint),
     /// A host key, with the passes (proofs of a gossip key) from the host's latest connection.
-    Host(Fingerprint, Passes),
+    Host(Fingerprint, SharedKeyProofs),
     /// The key of a guest (an invited machine that is not a member). It needs no gossip key.
     Guest(Fingerprint),
 }
 
-pub(super) type Passes = Arc<Mutex<Vec<Pass>>>;
+pub(super) type SharedKeyProofs = Arc<Mutex<Vec<GossipKeyProof>>>;
 
 #[derive(Debug)]
 struct ChannelState {
@@ -100,7 +100,7 @@ struct ChannelState {
     has_sent_end: bool,
     /// Bytes of data that were sent in this stream.
     sent_bytes: usize,
-    /// Whether data was sent after the last [`Signal::Acknowledge`].
+    /// Whether data was sent after the last [`ControlFrame::Acknowledge`].
     may_request_acknowledgement: bool,
     is_aborted: bool,
 }
@@ -137,7 +137,7 @@ impl TlsChannel {
                 break;
             }
             tcp.readable().await?;
-            match tls.read_tls(&mut Nonblocking(&tcp)) {
+            match tls.read_tls(&mut NonblockingSocket(&tcp)) {
                 Ok(0) => return Err(ErrorKind::ConnectionReset.into()),
                 read if is_blocked(&read) => continue,
                 read => read?,
@@ -190,8 +190,8 @@ impl TlsChannel {
         let unread = state.unread.take();
         let mut count = unread.map_or(Ok(0), |unread| state.decrypt(&unread, buffer))?;
         while count == 0 && !state.frames.has_ended {
-            count = ENCRYPTED.with_borrow_mut(|encrypted| {
-                let room = buffer.len().clamp(READ_BYTES_MIN, SYSCALL_BYTES_MAX);
+            count = CIPHERTEXT_BUFFER.with_borrow_mut(|encrypted| {
+                let room = buffer.len().clamp(READ_BYTES_MIN, BYTES_PER_SYSCALL_MAX);
                 match try_read(&self.tcp, &mut encrypted[..room])? {
                     0 => Err(ErrorKind::ConnectionReset.into()),
                     received => state.decrypt(&encrypted[..received], buffer),
@@ -247,7 +247,7 @@ impl TlsChannel {
             return Err(ErrorKind::BrokenPipe.into());
         }
         try_flush(&mut state.tls, &self.tcp)?;
-        let data = &bytes[..bytes.len().min(SYSCALL_BYTES_MAX)];
+        let data = &bytes[..bytes.len().min(BYTES_PER_SYSCALL_MAX)];
         if !data.is_empty() {
             state.send_data(data, &self.tcp)?;
             state.sent_bytes = state.sent_bytes.saturating_add(data.len());
@@ -278,9 +278,9 @@ impl TlsChannel {
     }
 
     /// Closes this side's half of the stream, unless it is closed. A flush has to follow.
-    pub(in crate::builtin) fn end(&self) -> io::Result<()> {
+    pub(in crate::builtin) fn end_stream(&self) -> io::Result<()> {
         let mut state = lock(&self.state);
-        state.signal(Signal::End, &self.tcp)?;
+        state.send_control_frame(ControlFrame::End, &self.tcp)?;
         state.has_sent_end = true;
         Ok(())
     }
@@ -303,16 +303,16 @@ impl TlsChannel {
     }
 
     /// Marks the connection as not reusable for further streams.
-    pub(super) fn retire(&self) {
+    pub(super) fn mark_not_reusable(&self) {
         lock(&self.state).frames.is_last = true;
     }
 
     /// Allows no further stream, and tells the client. Only the task that uses the connection may
     /// call this.
-    pub(in crate::builtin) fn announce_retirement(&self) {
-        self.retire();
+    pub(in crate::builtin) fn announce_last_stream(&self) {
+        self.mark_not_reusable();
         // An error is ignored here, since the next read runs into it too.
-        let _ = lock(&self.state).signal(Signal::Last, &self.tcp);
+        let _ = lock(&self.state).send_control_frame(ControlFrame::Last, &self.tcp);
     }
 
     pub(in crate::builtin) fn is_retired(&self) -> bool {
@@ -330,7 +330,7 @@ impl TlsChannel {
         let mut state = lock(&self.state);
         if std::mem::take(&mut state.may_request_acknowledgement) {
             // An error is ignored here, since the next read runs into it too.
-            let _ = state.signal(Signal::Acknowledge, &self.tcp);
+            let _ = state.send_control_frame(ControlFrame::Acknowledge, &self.tcp);
         }
     }
 
@@ -354,7 +354,7 @@ impl TlsChannel {
         if let Poll::Ready(1..) = ended {
             return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));
         }
-        self.end()?;
+        self.end_stream()?;
         ready!(self.poll_flush(cx))?;
         ready!(ended);
         let mut state = lock(&self.state);
@@ -391,18 +391,18 @@ impl ChannelState {
 
     /// Sends a signal, unless this side has ended the stream: the peer may have closed its socket
     /// by now.
-    fn signal(&mut self, signal: Signal, tcp: &TcpStream) -> io::Result<()> {
+    fn send_control_frame(&mut self, signal: ControlFrame, tcp: &TcpStream) -> io::Result<()> {
         match self.has_sent_end {
             true => Ok(()),
             false => self.send(&[IoSlice::new(&(signal as u32).to_be_bytes())], tcp),
         }
     }
 
-    /// Sends at most [`SYSCALL_BYTES_MAX`] in frames.
+    /// Sends at most [`BYTES_PER_SYSCALL_MAX`] in frames.
     fn send_data(&mut self, data: &[u8], tcp: &TcpStream) -> io::Result<()> {
         let mut headers = [[0; 4]; FRAMES_PER_SYSCALL];
         let mut frames = [[IoSlice::new(&[]); 2]; FRAMES_PER_SYSCALL];
-        let parts = data.chunks(DATA_BYTES_MAX);
+        let parts = data.chunks(FRAME_DATA_BYTES_MAX);
         let count = parts.len();
         for ((part, header), frame) in parts.zip(&mut headers).zip(&mut frames) {
             *header = (part.len() as u32).to_be_bytes();
@@ -417,7 +417,7 @@ impl ChannelState {
         if self.tls.writer().write_vectored(frames)? < length {
             return Err(ErrorKind::WriteZero.into());
         }
-        match self.tls.write_tls(&mut Nonblocking(tcp)) {
+        match self.tls.write_tls(&mut NonblockingSocket(tcp)) {
             written if is_blocked(&written) => Ok(()),
             written => written.map(drop),
         }
@@ -440,12 +440,14 @@ impl FrameReader {
         self.header_bytes = (self.header_bytes + count) % self.header.len();
         if self.header_bytes == 0 {
             match u32::from_be_bytes(self.header) {
-                header if header == Signal::End as u32 => self.has_ended = true,
-                header if header == Signal::Last as u32 => self.is_last = true,
-                header if header == Signal::Acknowledge as u32 => {
+                header if header == ControlFrame::End as u32 => self.has_ended = true,
+                header if header == ControlFrame::Last as u32 => self.is_last = true,
+                header if header == ControlFrame::Acknowledge as u32 => {
                     self.is_acknowledgement_due = true;
                 }
-                length if length as usize <= DATA_BYTES_MAX => self.data_bytes = length as usize,
+                length if length as usize <= FRAME_DATA_BYTES_MAX => {
+                    self.data_bytes = length as usize
+                }
                 _ => {}
             }
         }
@@ -455,7 +457,7 @@ impl FrameReader {
 
 fn try_flush(tls: &mut rustls::Connection, tcp: &TcpStream) -> io::Result<()> {
     while tls.wants_write() {
-        if tls.write_tls(&mut Nonblocking(tcp))? == 0 {
+        if tls.write_tls(&mut NonblockingSocket(tcp))? == 0 {
             return Err(ErrorKind::WriteZero.into());
         }
     }
@@ -476,15 +478,15 @@ fn poll_flush(
 }
 
 /// A socket with the interface that the TLS library expects.
-struct Nonblocking<'a>(&'a TcpStream);
+struct NonblockingSocket<'a>(&'a TcpStream);
 
-impl io::Read for Nonblocking<'_> {
+impl io::Read for NonblockingSocket<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         try_read(self.0, buffer)
     }
 }
 
-impl Write for Nonblocking<'_> {
+impl Write for NonblockingSocket<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.try_write(bytes)
     }
@@ -521,7 +523,7 @@ mod tests {
                 plain.extend(part);
                 plain.extend((u32::MAX - 9).to_be_bytes());
             }
-            plain.extend([Signal::Last, Signal::End].map(|signal| (signal as u32).to_be_bytes()).concat());
+            plain.extend([ControlFrame::Last, ControlFrame::End].map(|signal| (signal as u32).to_be_bytes()).concat());
             let (mut frames, mut data) = (FrameReader::default(), Vec::<u8>::new());
             for mut piece in plain.chunks(piece_bytes) {
                 while !piece.is_empty() {

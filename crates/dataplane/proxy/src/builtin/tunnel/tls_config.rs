@@ -13,7 +13,7 @@
 use std::{io, sync::Arc};
 
 use catalog::{Fingerprint, TunnelKey};
-use net::host_key::{KeyPair, Pass, client_config, has_pass, server_config};
+use net::host_key::{GossipKeyProof, KeyPair, client_config, has_valid_proof, server_config};
 use rustls::{
     ClientConfig, ClientConnection, ServerConfig, ServerConnection, SignatureScheme,
     client::ResolvesClientCert,
@@ -27,13 +27,13 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(super) const ALPN_HOST_KEY: &[u8] = b"sidecar-tunnel/2";
 const ALPN_SHARED_KEY: &[u8] = b"sidecar-tunnel/1";
 /// Hint of a server with a host key: the name `CN=host` in DER.
-const HOST_HINT: &[u8] = b"\x30\x0f\x31\x0d\x30\x0b\x06\x03\x55\x04\x03\x0c\x04host";
+const HOST_KEY_HINT_DER: &[u8] = b"\x30\x0f\x31\x0d\x30\x0b\x06\x03\x55\x04\x03\x0c\x04host";
 
 /// TLS settings for the valid keys.
 #[derive(Debug)]
 pub(in crate::builtin) struct Keyring {
     keys: Vec<TunnelKey>,
-    pairs: Arc<ServerPairs>,
+    pairs: Arc<ServerKeyResolver>,
     /// Settings for each shared pair, the preferred one first.
     clients: Vec<(ServerName<'static>, Arc<ClientConfig>)>,
     server: Arc<ServerConfig>,
@@ -41,7 +41,7 @@ pub(in crate::builtin) struct Keyring {
 
 /// The key pairs from which a server selects the one to present.
 #[derive(Debug)]
-struct ServerPairs {
+struct ServerKeyResolver {
     host: Option<KeyPair>,
     /// Shared key pairs, each with the server name by which a client requests it.
     shared: Vec<(String, KeyPair)>,
@@ -49,7 +49,7 @@ struct ServerPairs {
 
 /// The key pairs from which a client selects the one to present.
 #[derive(Debug)]
-struct ClientPairs {
+struct ClientKeyResolver {
     host: Option<KeyPair>,
     shared: KeyPair,
 }
@@ -58,22 +58,22 @@ impl Keyring {
     /// # Errors
     /// If the TLS library rejects a setting.
     pub(super) fn new(keys: &[TunnelKey], host_key: Option<&TunnelKey>) -> io::Result<Self> {
-        let named = |pair: KeyPair| (format!("key-{:016x}", xxh3_64(pair.public())), pair);
-        let pairs = Arc::new(ServerPairs {
+        let named = |pair: KeyPair| (format!("key-{:016x}", xxh3_64(pair.public_key_der())), pair);
+        let pairs = Arc::new(ServerKeyResolver {
             host: host_key.map(KeyPair::new),
             shared: keys.iter().map(KeyPair::new).map(named).collect(),
         });
         let (protocols, hints): (&[&[u8]], _) = match host_key {
             Some(_) => (
                 &[ALPN_HOST_KEY, ALPN_SHARED_KEY],
-                vec![HOST_HINT.to_vec().into()],
+                vec![HOST_KEY_HINT_DER.to_vec().into()],
             ),
             None => (&[ALPN_SHARED_KEY], Vec::new()),
         };
         let mut clients = Vec::new();
         for (name, shared) in pairs.shared.clone() {
             let host = pairs.host.clone();
-            let config = client_config(Arc::new(ClientPairs { host, shared }), protocols)?;
+            let config = client_config(Arc::new(ClientKeyResolver { host, shared }), protocols)?;
             let name = ServerName::try_from(name).map_err(io::Error::other)?;
             clients.push((name, config));
         }
@@ -87,45 +87,49 @@ impl Keyring {
 
     /// Returns a new TLS client for each gossip key, in the order in which to try them. During a
     /// key rotation, a peer without a host key may not have the first one.
-    pub(super) fn clients(&self) -> impl Iterator<Item = io::Result<rustls::Connection>> {
+    pub(super) fn new_client_connections(
+        &self,
+    ) -> impl Iterator<Item = io::Result<rustls::Connection>> {
         self.clients.iter().map(|(name, config)| {
             let client = ClientConnection::new(config.clone(), name.clone());
             client.map(Into::into).map_err(io::Error::other)
         })
     }
 
-    pub(in crate::builtin) fn server(&self) -> io::Result<rustls::Connection> {
+    pub(in crate::builtin) fn new_server_connection(&self) -> io::Result<rustls::Connection> {
         let server = ServerConnection::new(self.server.clone());
         server.map(Into::into).map_err(io::Error::other)
     }
 
     /// Returns this host's passes: one proof for each valid gossip key.
-    pub(super) fn passes(&self) -> Vec<Pass> {
-        self.passes_for(&self.keys)
+    pub(super) fn key_proofs(&self) -> Vec<GossipKeyProof> {
+        self.key_proofs_for(&self.keys)
     }
 
     /// Returns this host's passes (proofs of possession) for `keys`.
-    pub(super) fn passes_for(&self, keys: &[TunnelKey]) -> Vec<Pass> {
+    pub(super) fn key_proofs_for(&self, keys: &[TunnelKey]) -> Vec<GossipKeyProof> {
         let Some(host) = &self.pairs.host else {
             return Vec::new();
         };
-        let pass = |key| Pass::new(key, host.fingerprint);
+        let pass = |key| GossipKeyProof::new(key, host.fingerprint);
         keys.iter().map(pass).collect()
     }
 
     /// Returns whether one of a host's passes proves a valid gossip key.
-    pub(super) fn accepts(&self, host: Fingerprint, passes: &[Pass]) -> bool {
-        self.keys.iter().any(|key| has_pass(host, passes, key))
+    pub(super) fn accepts_key_proofs(&self, host: Fingerprint, passes: &[GossipKeyProof]) -> bool {
+        self.keys
+            .iter()
+            .any(|key| has_valid_proof(host, passes, key))
     }
 
     /// Returns whether `fingerprint` is that of the shared key pair of a valid gossip key.
-    pub(super) fn has_shared(&self, fingerprint: Fingerprint) -> bool {
+    pub(super) fn has_shared_key(&self, fingerprint: Fingerprint) -> bool {
         let mut shared = self.pairs.shared.iter();
         shared.any(|(_, pair)| pair.fingerprint == fingerprint)
     }
 }
 
-impl ResolvesServerCert for ServerPairs {
+impl ResolvesServerCert for ServerKeyResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         if let Some(host) = &self.host
             && hello.alpn()?.any(|protocol| protocol == ALPN_HOST_KEY)
@@ -142,9 +146,12 @@ impl ResolvesServerCert for ServerPairs {
     }
 }
 
-impl ResolvesClientCert for ClientPairs {
+impl ResolvesClientCert for ClientKeyResolver {
     fn resolve(&self, hints: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        let host = self.host.as_ref().filter(|_| hints.contains(&HOST_HINT));
+        let host = self
+            .host
+            .as_ref()
+            .filter(|_| hints.contains(&HOST_KEY_HINT_DER));
         Some(host.unwrap_or(&self.shared).certified.clone())
     }
 
@@ -161,7 +168,11 @@ impl ResolvesClientCert for ClientPairs {
 impl Keyring {
     /// Returns a client that asks for the first key of `self`, and presents the public key of
     /// `presented`, but signs with `own`.
-    pub(super) fn impostor(&self, own: &KeyPair, presented: &KeyPair) -> rustls::Connection {
+    pub(super) fn client_with_mismatched_key(
+        &self,
+        own: &KeyPair,
+        presented: &KeyPair,
+    ) -> rustls::Connection {
         use rustls::client::AlwaysResolvesClientRawPublicKeys;
         let (name, config) = self.clients[0].clone();
         let public = presented.certified.cert.clone();

@@ -17,9 +17,9 @@ use crate::builtin::{
     tcp::copy::byte_counters,
     tunnel::{
         TlsChannel,
-        datagrams::{MessageQueue, exchange},
+        datagrams::{MessageQueue, exchange_messages},
     },
-    udp::{connect, is_refusal, receive, send, take_error},
+    udp::{connect, is_endpoint_unreachable, receive, send, take_error},
     upstream::Upstream,
 };
 
@@ -50,7 +50,7 @@ pub(super) async fn serve(
         let known = sessions
             .get(&number)
             .and_then(|(session, _)| session.upgrade());
-        let known = known.filter(|session| !session.seat.evicted().is_cancelled());
+        let known = known.filter(|session| !session.seat.eviction_flag().is_cancelled());
         let session = known.or_else(|| {
             // Look up the destination again, since it may have changed after the stream was opened.
             let destination = shared.tunnel_targets.get(tag)?.1.destination;
@@ -60,7 +60,7 @@ pub(super) async fn serve(
             let session = Arc::new(InstanceSocket {
                 socket: connect(destination, shared).ok()?,
                 destination,
-                seat: shared.admit_session(address)?,
+                seat: shared.admit_udp_session(address)?,
             });
             let replies = relay_replies(session.clone(), number, queue.clone(), shared.clone());
             let task = AbortOnDropHandle::new(tokio::spawn(replies));
@@ -75,11 +75,11 @@ pub(super) async fn serve(
             Some(Ok(length)) => byte_counters(&shared.tunnels.counts, upstream)
                 .0
                 .add(length),
-            Some(Err(error)) if !is_refusal(&error) => {}
+            Some(Err(error)) if !is_endpoint_unreachable(&error) => {}
             _ => drop(queue.push(number, None)),
         }
     };
-    exchange(channel, &queue, deliver, || false).await
+    exchange_messages(channel, &queue, deliver, || false).await
 }
 
 async fn relay_replies(
@@ -115,6 +115,6 @@ async fn relay_replies(
     tokio::select! {
         biased;
         () = relaying => {}
-        () = seat.evicted().cancelled() => {}
+        () = seat.eviction_flag().cancelled() => {}
     }
 }

@@ -18,7 +18,7 @@ use socket2::SockRef;
 use tokio::{net::TcpStream, time::timeout};
 
 use super::{
-    link::{Link, Socket},
+    link::{ProxyStream, Socket},
     metrics::port_counters::{CountGuard, PortCounters},
     proxy_state::{ProxyState, acquire_client_permit},
     socket_options::set_socket_options,
@@ -33,7 +33,7 @@ use super::{
 use crate::lock;
 
 /// First byte of a TLS connection: the handshake record type. No gossip stream begins with it.
-const TLS_HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 /// Time limit of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lower bound for the length of a TLS ClientHello.
@@ -56,7 +56,7 @@ impl TunnelAcceptor {
             .0
             .tunnels
             .handshakes
-            .acquire(ip, peek_stage(&tcp))
+            .acquire(ip, peek_handshake_stage(&tcp))
             .await;
         self.spawn(tcp, ip, slot);
     }
@@ -70,7 +70,7 @@ impl TunnelAcceptor {
             let channel = tokio::select! {
                 // Boxed, so that the handshake does not enlarge the task of an established
                 // connection.
-                channel = Box::pin(timeout(HANDSHAKE_TIMEOUT, establish(tcp, ip, slot, &shared))) => channel.ok().flatten(),
+                channel = Box::pin(timeout(HANDSHAKE_TIMEOUT, accept_tls_channel(tcp, ip, slot, &shared))) => channel.ok().flatten(),
                 () = evicted.cancelled_owned() => None,
                 () = shared.retiring.cancelled() => None,
             };
@@ -91,7 +91,7 @@ impl TunnelAcceptor {
 }
 
 /// Determines the handshake stage by peeking at a connection that has not been read yet.
-fn peek_stage(tcp: &TcpStream) -> HandshakeStage {
+fn peek_handshake_stage(tcp: &TcpStream) -> HandshakeStage {
     // Peek directly, since tokio may not have noticed yet that the socket is readable.
     match SockRef::from(tcp).peek(&mut [MaybeUninit::uninit(); CLIENT_HELLO_BYTES_MIN]) {
         Ok(CLIENT_HELLO_BYTES_MIN) => HandshakeStage::Greeted,
@@ -99,7 +99,7 @@ fn peek_stage(tcp: &TcpStream) -> HandshakeStage {
     }
 }
 
-async fn establish(
+async fn accept_tls_channel(
     tcp: TcpStream,
     ip: IpAddr,
     mut slot: HandshakeSlot,
@@ -108,19 +108,22 @@ async fn establish(
     let tunnels = &shared.tunnels;
     let mut first = [0];
     tcp.peek(&mut first).await.ok()?;
-    if first != [TLS_HANDSHAKE] {
-        Socket::Tcp(&tcp).abort();
+    if first != [TLS_HANDSHAKE_RECORD_TYPE] {
+        Socket::Tcp(&tcp).reset_on_close();
         return None;
     }
     // A proxy that has just started may not have its keys yet.
     let mut keyring_rx = tunnels.keyring_tx.subscribe();
     let keyring = keyring_rx.wait_for(Option::is_some).await.ok()?.clone()?;
-    slot.advance(peek_stage(&tcp));
+    slot.set_stage(peek_handshake_stage(&tcp));
     set_socket_options(&tcp, None);
-    let admitted = match TlsChannel::establish(tcp, keyring.server().ok()?, (ip, 0).into()).await {
-        Ok(channel) => tunnels.admit(channel).await,
-        Err(error) => Err(error),
-    };
+    let admitted =
+        match TlsChannel::establish(tcp, keyring.new_server_connection().ok()?, (ip, 0).into())
+            .await
+        {
+            Ok(channel) => tunnels.authenticate_client(channel).await,
+            Err(error) => Err(error),
+        };
     match admitted {
         Ok(channel) => Some(channel),
         Err(error) => {
@@ -166,7 +169,7 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
             () = &mut retiring => {
                 // The current stream continues, but the client must open its next one at the new
                 // proxy process.
-                channel.announce_retirement();
+                channel.announce_last_stream();
                 return tokio::select! {
                     served = stream => served,
                     () = &mut cut_off => Err(io::Error::other("the proxy is stopping")),
@@ -185,8 +188,9 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
     let counts = &shared.tunnels.counts;
     counts.total.fetch_add(1, Relaxed);
     let target = shared.tunnel_targets.get(tag);
-    let Some((protocol, upstream)) = target.filter(|_| shared.tunnels.may_use(channel, tag)) else {
-        return refuse(channel, counts, StreamResponse::Unknown).await;
+    let Some((protocol, upstream)) = target.filter(|_| shared.tunnels.may_use_target(channel, tag))
+    else {
+        return reject_stream(channel, counts, StreamResponse::Unknown).await;
     };
     let (destination, connect_timeout) = (upstream.destination, shared.limits.connect_timeout_last);
     let connecting = async {
@@ -195,12 +199,13 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
             // A stream of UDP sessions is forwarded like any other. Boxed, as in
             // `connection::dial`.
             (Some(tunnel), _) => {
-                let opening = shared
-                    .tunnels
-                    .open(destination.address, tunnel.tag, connect_timeout);
-                Some(Link::Tunnel(Box::pin(opening).await?))
+                let opening =
+                    shared
+                        .tunnels
+                        .open_stream(destination.address, tunnel.tag, connect_timeout);
+                Some(ProxyStream::Tunnel(Box::pin(opening).await?))
             }
-            (None, Protocol::Tcp) => Some(Link::Tcp(
+            (None, Protocol::Tcp) => Some(ProxyStream::Tcp(
                 connection::connect_directly(&upstream, shared).await?,
             )),
             // Each session in the stream gets a socket of its own.
@@ -209,7 +214,7 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
         Ok::<_, io::Error>((permit, instance))
     };
     let Ok(Ok((_permit, instance))) = timeout(connect_timeout, connecting).await else {
-        return refuse(channel, counts, StreamResponse::Refused).await;
+        return reject_stream(channel, counts, StreamResponse::Refused).await;
     };
     let _open = CountGuard::new(&counts.open);
     match instance {
@@ -221,7 +226,7 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
     }
 }
 
-async fn refuse(
+async fn reject_stream(
     channel: &TlsChannel,
     counts: &PortCounters,
     verdict: StreamResponse,
@@ -234,7 +239,7 @@ async fn refuse(
 /// the instance.
 async fn relay(
     channel: &TlsChannel,
-    link: &Link,
+    link: &ProxyStream,
     upstream: &Upstream,
     shared: &ProxyState,
 ) -> io::Result<()> {
@@ -242,7 +247,7 @@ async fn relay(
     impl Drop for ResetOnDrop<'_> {
         fn drop(&mut self) {
             if let Some(socket) = self.0 {
-                socket.abort();
+                socket.reset_on_close();
             }
         }
     }
@@ -260,10 +265,10 @@ async fn relay(
     poll_fn(|cx| {
         let copied = copying.as_mut().poll(cx);
         // The client waits for the rest of a message, which the instance may hold back: see
-        // `Socket::acknowledge`.
+        // `Socket::send_quick_ack`.
         let is_requested = channel.take_acknowledgement_request();
         if is_requested {
-            instance.acknowledge();
+            instance.send_quick_ack();
         }
         copied
     })

@@ -14,25 +14,25 @@ use std::{
 
 use super::Upstream;
 use crate::{
-    builtin::{link::Link, socket_options::KEEPALIVE_RELAX_DELAY},
+    builtin::{link::ProxyStream, socket_options::DEFAULT_KEEPALIVE_RESTORE_DELAY},
     lock,
 };
 
 /// Maximum number of idle connections to one endpoint.
-const IDLE_MAX: usize = 1024;
+const IDLE_CONNECTIONS_MAX: usize = 1024;
 /// Maximum idle time of a connection. Endpoints close idle connections themselves, many after 60 s;
 /// the pool should close them earlier.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum idle time of a connection that is used for a non-retryable request, which must not race
 /// with the server closing it. No server closes a connection this soon.
-const SAFE_IDLE_TIME: Duration = Duration::from_millis(100);
-/// If the endpoint announces its idle timeout, half of that replaces `SAFE_IDLE_TIME`, up to this
-/// maximum.
-const SAFE_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
+const NON_RETRYABLE_IDLE_TIME: Duration = Duration::from_millis(100);
+/// If the endpoint announces its idle timeout, half of that replaces `NON_RETRYABLE_IDLE_TIME`, up
+/// to this maximum.
+const NON_RETRYABLE_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum idle time of a connection that a client has authenticated. Normally the client
 /// disconnects or the endpoint closes it before then.
-const LOGIN_TIME_MAX: Duration = Duration::from_secs(3600);
+const AUTHENTICATED_IDLE_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Connection-based authentication (NTLM, Negotiate) of a client at an endpoint. Only this client's
 /// requests use the connection, which is closed when this value is dropped.
@@ -45,7 +45,9 @@ pub(in crate::builtin) struct ConnectionAuth {
 impl Drop for ConnectionAuth {
     fn drop(&mut self) {
         let number = Some(self.number);
-        self.upstream.h1_pool.close(|link| link.login == number);
+        self.upstream
+            .h1_pool
+            .close_matching(|link| link.login == number);
     }
 }
 
@@ -55,7 +57,7 @@ pub(in crate::builtin) struct KeepAlive(pub(in crate::builtin) Option<u64>);
 
 #[derive(Debug)]
 struct IdleConnection {
-    stream: Link,
+    stream: ProxyStream,
     /// Time until which the connection may get a request.
     until: Instant,
     /// Time until which the connection may get a request that cannot be retried.
@@ -66,23 +68,30 @@ struct IdleConnection {
 }
 
 impl IdleConnection {
-    fn new(stream: Link, login: Option<u64>, KeepAlive(secs): KeepAlive, now: Instant) -> Self {
+    fn new(
+        stream: ProxyStream,
+        login: Option<u64>,
+        KeepAlive(secs): KeepAlive,
+        now: Instant,
+    ) -> Self {
         // Cap the announced timeout, which may be any number, at the longest time that a connection
         // is ever kept.
-        let kept = secs.map(|secs| Duration::from_secs(secs).min(LOGIN_TIME_MAX));
+        let kept = secs.map(|secs| Duration::from_secs(secs).min(AUTHENTICATED_IDLE_TIME_MAX));
         // Leave a margin, since a request takes a while to reach the endpoint.
         let most = match login {
             None => kept.map_or(IDLE_TIME_MAX, |kept| (kept * 4 / 5).min(IDLE_TIME_MAX)),
-            Some(_) => LOGIN_TIME_MAX,
+            Some(_) => AUTHENTICATED_IDLE_TIME_MAX,
         };
-        let sure = kept.map_or(SAFE_IDLE_TIME, |kept| (kept / 2).min(SAFE_IDLE_TIME_MAX));
+        let sure = kept.map_or(NON_RETRYABLE_IDLE_TIME, |kept| {
+            (kept / 2).min(NON_RETRYABLE_IDLE_TIME_MAX)
+        });
         Self {
             stream,
             until: now + most,
             safe_until: now + sure,
             // An authenticated connection gets non-retryable requests at any age, so it keeps the
             // frequent probes that detect a dead peer.
-            relax_keepalive_at: Some(now + login.map_or(KEEPALIVE_RELAX_DELAY, |_| most)),
+            relax_keepalive_at: Some(now + login.map_or(DEFAULT_KEEPALIVE_RESTORE_DELAY, |_| most)),
             login,
         }
     }
@@ -104,7 +113,7 @@ impl H1Pool {
         surely: bool,
         login: Option<u64>,
         unheard_max: Duration,
-    ) -> Option<Link> {
+    ) -> Option<ProxyStream> {
         loop {
             let mut links = lock(&self.links);
             let at = links.iter().rposition(|link| link.login == login)?;
@@ -125,14 +134,14 @@ impl H1Pool {
     /// Adds a connection after the end of its response.
     pub(in crate::builtin) fn put(
         &self,
-        stream: Link,
+        stream: ProxyStream,
         login: Option<u64>,
         keep_alive: KeepAlive,
         now: Instant,
         upstream: &Upstream,
     ) {
         let mut links = lock(&self.links);
-        if links.len() < IDLE_MAX {
+        if links.len() < IDLE_CONNECTIONS_MAX {
             links.push(IdleConnection::new(stream, login, keep_alive, now));
         }
         drop(links);
@@ -144,24 +153,24 @@ impl H1Pool {
 
     /// Closes all connections, except those that a client has authenticated: it would have to log
     /// in again.
-    pub(in crate::builtin) fn clear(&self) {
-        self.close(|link| link.login.is_none());
+    pub(in crate::builtin) fn close_unauthenticated(&self) {
+        self.close_matching(|link| link.login.is_none());
     }
 
     /// Closes all connections.
     pub(in crate::builtin) fn clear_all(&self) {
-        self.close(|_| true);
+        self.close_matching(|_| true);
     }
 
-    fn close(&self, is_over: impl FnMut(&mut IdleConnection) -> bool) {
+    fn close_matching(&self, is_over: impl FnMut(&mut IdleConnection) -> bool) {
         let over: Vec<_> = lock(&self.links).extract_if(.., is_over).collect();
         drop(over);
     }
 
     /// Closes connections that the endpoint has closed or that have expired, and relaxes the
     /// keep-alive of the others when due.
-    pub(in crate::builtin) fn sweep(&self, now: Instant) {
-        self.close(|link| now > link.until || !link.stream.is_reusable());
+    pub(in crate::builtin) fn close_expired_connections(&self, now: Instant) {
+        self.close_matching(|link| now > link.until || !link.stream.is_reusable());
         for link in lock(&self.links).iter_mut() {
             if link
                 .relax_keepalive_at
@@ -187,17 +196,17 @@ mod tests {
     async fn connection_sends_rare_probes_until_its_next_request() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let stream = Link::Tcp(tokio::net::TcpStream::connect(address).await.unwrap());
+        let stream = ProxyStream::Tcp(tokio::net::TcpStream::connect(address).await.unwrap());
         stream.set_options(Some(UNHEARD_MAX));
         let socket = socket2::SockRef::from(stream.tcp()).try_clone().unwrap();
         let probe_secs = || socket.tcp_keepalive_time().unwrap().as_secs();
         let (links, now) = (H1Pool::default(), Instant::now());
         let upstream = Upstream::new(address.into());
         links.put(stream, None, KeepAlive(None), now, &upstream);
-        links.sweep(now);
+        links.close_expired_connections(now);
         assert_eq!(probe_secs(), 5);
-        let later = now + KEEPALIVE_RELAX_DELAY;
-        links.sweep(later);
+        let later = now + DEFAULT_KEEPALIVE_RESTORE_DELAY;
+        links.close_expired_connections(later);
         assert_eq!(probe_secs(), 60);
         assert!(links.take(later, false, None, UNHEARD_MAX).is_some());
         assert_eq!(probe_secs(), 5);
@@ -220,7 +229,7 @@ mod tests {
             for (surely, longest) in [(true, sure), (false, most)] {
                 for (waited, is_taken) in [(longest, true), (longest + 1, false)] {
                     let stream = tokio::net::TcpStream::connect(address).await.unwrap();
-                    let link = Link::Tcp(stream);
+                    let link = ProxyStream::Tcp(stream);
                     let _endpoint = listener.accept().await.unwrap();
                     let (links, now) = (H1Pool::default(), Instant::now());
                     links.put(link, None, KeepAlive(keep_alive_secs), now, &upstream);

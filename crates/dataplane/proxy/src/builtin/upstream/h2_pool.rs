@@ -45,7 +45,10 @@ pub(in crate::builtin) type H1Permit = Either<OwnedMutexGuard<()>, [OwnedSemapho
 impl ConnectionOwner {
     /// Waits until a request of the client may use an HTTP/1.1 connection. If no additional permit
     /// is free, the client's requests take turns on the one connection that it always has.
-    pub(in crate::builtin) async fn acquire_h1(&self, capacity: &ClientCapacity) -> H1Permit {
+    pub(in crate::builtin) async fn acquire_h1_permit(
+        &self,
+        capacity: &ClientCapacity,
+    ) -> H1Permit {
         tokio::select! {
             biased;
             first = self.own_permit.clone().lock_owned() => Either::Left(first),
@@ -107,7 +110,7 @@ impl H2Connection {
         self.requests.load(Acquire) < self.sender.current_max_send_streams()
     }
 
-    fn reserve(&mut self, now: Instant) -> ReservedStream {
+    fn reserve_stream(&mut self, now: Instant) -> ReservedStream {
         self.used = now;
         self.requests.fetch_add(1, AcqRel);
         ReservedStream {
@@ -143,7 +146,7 @@ impl H2Pool {
             client: Arc::downgrade(client),
             used: now,
         };
-        let reserved = link.reserve(now);
+        let reserved = link.reserve_stream(now);
         // The endpoint may have been retired concurrently.
         if !upstream.is_retired() {
             state.links.push(link);
@@ -162,14 +165,14 @@ impl H2Pool {
         let is_own = |link: &&mut H2Connection| link.client.as_ptr() == Arc::as_ptr(client);
         let own = state.links.iter_mut().filter(is_own);
         if let Some(link) = own.into_iter().find(|link| link.has_capacity()) {
-            return Some(PoolLookup::Stream(link.reserve(now)));
+            return Some(PoolLookup::Stream(link.reserve_stream(now)));
         }
         let is_free = |link: &&mut H2Connection| {
             link.client.strong_count() == 0 && link.requests.load(Acquire) == 0
         };
         let link = state.links.iter_mut().find(is_free)?;
         link.client = Arc::downgrade(client);
-        Some(PoolLookup::Stream(link.reserve(now)))
+        Some(PoolLookup::Stream(link.reserve_stream(now)))
     }
 
     /// Closes the connections to new requests. Requests in flight are completed.
@@ -179,7 +182,7 @@ impl H2Pool {
     }
 
     /// Closes connections that the endpoint has closed and those that have expired.
-    pub(in crate::builtin) fn sweep(&self, now: Instant) {
+    pub(in crate::builtin) fn close_expired_connections(&self, now: Instant) {
         lock(&self.state).links.retain_mut(|link| {
             let waited = now.saturating_duration_since(link.used);
             let is_used = link.requests.load(Acquire) > 0;

@@ -31,7 +31,7 @@ use crate::{calls::InstanceName, lock, lost_host_signs::is_host_silent};
 const LATENCY_FLOOR_MICROS: u64 = 20_000;
 /// Smoothing divisor of the moving average: a sample moves the average by an eighth of the
 /// difference.
-const LATENCY_WEIGHT: u64 = 8;
+const LATENCY_SMOOTHING_DIVISOR: u64 = 8;
 /// Half-life of the average latency without a sample, so that a slow endpoint is tried again.
 const LATENCY_HALF_LIFE: Duration = Duration::from_secs(2);
 
@@ -63,11 +63,12 @@ pub(super) struct Upstream {
     /// Hash that identifies the endpoint's instance. Set only if its route has
     /// [`routes::Balancing`] settings.
     token: AtomicU64,
-    /// Key of the signal that closes connections to this endpoint, or 0: see [`Self::close_key`].
+    /// Key of the signal that closes connections to this endpoint, or 0: see
+    /// [`Self::close_signal_key`].
     close_key: AtomicU64,
-    /// Fires when the endpoint first gets a [`Self::close_key`].
+    /// Fires when the endpoint first gets a [`Self::close_signal_key`].
     pub(super) got_close_key: CancelFlag,
-    latency: Latency,
+    latency: LatencyAverage,
     created: Instant,
     /// Time of the last sign of life, in milliseconds after the creation.
     heard_millis: AtomicU64,
@@ -99,7 +100,7 @@ impl Upstream {
             token: AtomicU64::new(0),
             close_key: AtomicU64::new(0),
             got_close_key: CancelFlag::default(),
-            latency: Latency::new(created),
+            latency: LatencyAverage::new(created),
             created,
             heard_millis: AtomicU64::new(0),
             retired: CancelFlag::default(),
@@ -131,9 +132,9 @@ impl Upstream {
     }
 
     /// Closes idle connections that have expired or that the endpoint has closed.
-    pub(super) fn sweep_idle(&self, now: Instant) {
-        self.h1_pool.sweep(now);
-        self.h2_pool.sweep(now);
+    pub(super) fn close_expired_connections(&self, now: Instant) {
+        self.h1_pool.close_expired_connections(now);
+        self.h2_pool.close_expired_connections(now);
     }
 
     /// Attributes future calls to this endpoint to the instance `name`.
@@ -152,13 +153,13 @@ impl Upstream {
         }
     }
 
-    pub(super) fn token(&self) -> u64 {
+    pub(super) fn instance_token(&self) -> u64 {
         self.token.load(Relaxed)
     }
 
     /// Returns the key of the endpoint's close signal in [`super::close_on_failure`], if it has
     /// one.
-    pub(super) fn close_key(&self) -> Option<u64> {
+    pub(super) fn close_signal_key(&self) -> Option<u64> {
         Some(self.close_key.load(Relaxed)).filter(|token| *token != 0)
     }
 
@@ -188,20 +189,20 @@ impl Upstream {
     /// Expected duration of the next request, for comparison with an endpoint of another weight:
     /// the latency, multiplied by the number of requests in flight and this one. The weight is
     /// relative to the heaviest endpoint.
-    pub(super) fn cost(&self, relative_weight: f64, now: Instant) -> f64 {
+    pub(super) fn load_cost(&self, relative_weight: f64, now: Instant) -> f64 {
         let waiting = self.open.load(Relaxed) as f64 / relative_weight;
-        (waiting + 1.0) * self.latency.micros(now) as f64
+        (waiting + 1.0) * self.latency.decayed_micros(now) as f64
     }
 }
 
 /// Completes when the endpoint has left the routes and its host does not acknowledge the data of
-/// this connection. While the connection is idle, [`super::socket_options::KEEPALIVE_SHORT`]
+/// this connection. While the connection is idle, [`super::socket_options::TCP_KEEPALIVE_SHORT`]
 /// detects a lost host.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 pub(super) async fn wait_for_host_loss(stream: &TcpStream, upstream: &Upstream) {
     upstream.retired.cancelled().await;
     #[cfg(target_os = "linux")]
-    crate::tcp_acks::wait_for_loss(stream).await;
+    crate::tcp_acks::wait_for_peer_loss(stream).await;
     #[cfg(not(target_os = "linux"))]
     std::future::pending::<()>().await;
 }
@@ -213,14 +214,14 @@ fn millis_between(start: Instant, now: Instant) -> u64 {
 
 /// Moving average that decays without samples.
 #[derive(Debug)]
-struct Latency {
+struct LatencyAverage {
     start: Instant,
     micros: AtomicU64,
     /// Time of the last sample, in milliseconds after the start.
     learned_millis: AtomicU64,
 }
 
-impl Latency {
+impl LatencyAverage {
     fn new(start: Instant) -> Self {
         Self {
             start,
@@ -234,13 +235,14 @@ impl Latency {
     fn record(&self, sample: Duration, now: Instant) {
         let sample = u64::try_from(sample.as_micros()).unwrap_or(u64::MAX);
         let average = self.micros.load(Relaxed);
-        let average = average - average / LATENCY_WEIGHT + sample / LATENCY_WEIGHT;
+        let average =
+            average - average / LATENCY_SMOOTHING_DIVISOR + sample / LATENCY_SMOOTHING_DIVISOR;
         self.micros.store(average, Relaxed);
         self.learned_millis
             .store(millis_between(self.start, now), Relaxed);
     }
 
-    fn micros(&self, now: Instant) -> u64 {
+    fn decayed_micros(&self, now: Instant) -> u64 {
         let age = millis_between(self.start, now).saturating_sub(self.learned_millis.load(Relaxed));
         let halvings = u128::from(age) / LATENCY_HALF_LIFE.as_millis();
         let faded = self.micros.load(Relaxed) >> halvings.min(63);
@@ -279,27 +281,34 @@ mod tests {
     #[test]
     fn latency_is_averaged_and_decays() {
         let start = Instant::now();
-        let latency = Latency::new(start);
-        assert_eq!(latency.micros(start), LATENCY_FLOOR_MICROS);
+        let latency = LatencyAverage::new(start);
+        assert_eq!(latency.decayed_micros(start), LATENCY_FLOOR_MICROS);
         latency.record(Duration::from_millis(160), start);
-        assert_eq!(latency.micros(start), 37_500, "an eighth of the way");
+        assert_eq!(
+            latency.decayed_micros(start),
+            37_500,
+            "an eighth of the way"
+        );
         for _ in 0..100 {
             latency.record(Duration::from_millis(160), start);
         }
-        let learned = latency.micros(start);
+        let learned = latency.decayed_micros(start);
         assert!((159_900..=160_000).contains(&learned), "{learned}");
-        assert_eq!(latency.micros(start + LATENCY_HALF_LIFE), learned / 2);
+        assert_eq!(
+            latency.decayed_micros(start + LATENCY_HALF_LIFE),
+            learned / 2
+        );
         let later = start + Duration::from_secs(3600);
-        assert_eq!(latency.micros(later), LATENCY_FLOOR_MICROS);
+        assert_eq!(latency.decayed_micros(later), LATENCY_FLOOR_MICROS);
     }
 
     #[test]
     fn cost_grows_with_requests_in_flight_relative_to_the_weight() {
         let now = Instant::now();
         let upstream = Upstream::new(std::net::SocketAddr::from(([127, 0, 0, 1], 1)).into());
-        let idle = upstream.cost(1.0, now);
+        let idle = upstream.load_cost(1.0, now);
         upstream.open.store(4, Relaxed);
-        assert_eq!(upstream.cost(1.0, now), idle * 5.0);
-        assert_eq!(upstream.cost(0.5, now), idle * 9.0);
+        assert_eq!(upstream.load_cost(1.0, now), idle * 5.0);
+        assert_eq!(upstream.load_cost(0.5, now), idle * 9.0);
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! If a service has a backup instance or `OnUnhealthy=close`, its primary and standby may have
 //! swapped roles during the outage. Its endpoints therefore get no connection for
-//! [`ROLE_SYNC_TIME`] after their host returns. Otherwise all waiting clients could write to the
-//! former primary.
+//! [`PRIMARY_ROLE_SYNC_DELAY`] after their host returns. Otherwise all waiting clients could write
+//! to the former primary.
 
 use std::{
     sync::{
@@ -21,10 +21,10 @@ use crate::lock;
 /// Time without an attempt after which the next failure counts as a new outage.
 const NEW_OUTAGE_AFTER: Duration = Duration::from_secs(60);
 /// A connect that takes this long has probably hit a network interruption.
-pub(in crate::builtin) const SLOW_CONNECT: Duration = Duration::from_millis(500);
+pub(in crate::builtin) const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_millis(500);
 /// Time that a returning host needs to sync its service records with its peers and to run a health
 /// check again.
-const ROLE_SYNC_TIME: Duration = Duration::from_secs(3);
+const PRIMARY_ROLE_SYNC_DELAY: Duration = Duration::from_secs(3);
 
 /// Reachability of the host of one endpoint.
 #[derive(Debug, Default)]
@@ -78,12 +78,12 @@ impl Reachability {
     }
 
     /// Records whether the host has responded to a connection attempt.
-    pub(in crate::builtin) fn note_connect(&self, is_answered: bool, now: Instant) {
+    pub(in crate::builtin) fn record_connect_result(&self, is_answered: bool, now: Instant) {
         let mut presence = lock(&self.presence);
         *presence = match *presence {
             // Ignore results just after the host's return: an attempt that began during the outage
             // may time out only now.
-            HostState::Returned(at) if now < at + ROLE_SYNC_TIME => return,
+            HostState::Returned(at) if now < at + PRIMARY_ROLE_SYNC_DELAY => return,
             HostState::Declared => return,
             _ if !is_answered => HostState::Missed(now),
             HostState::Missed(at) if now < at + SILENCE_GRACE => HostState::Returned(now),
@@ -97,7 +97,9 @@ impl Reachability {
         match *lock(&self.presence) {
             HostState::Untried | HostState::Answering | HostState::Missed(_) => true,
             HostState::Declared => false,
-            HostState::Returned(at) => now >= at + ROLE_SYNC_TIME || !self.has_roles.load(Relaxed),
+            HostState::Returned(at) => {
+                now >= at + PRIMARY_ROLE_SYNC_DELAY || !self.has_roles.load(Relaxed)
+            }
         }
     }
 
@@ -121,13 +123,13 @@ mod tests {
         let now = Instant::now();
         for (was_declared, has_roles) in [(true, true), (false, true), (true, false)] {
             let silence = Reachability::default();
-            silence.note_connect(false, now);
+            silence.record_connect_result(false, now);
             silence.apply_route_state(was_declared, has_roles, now);
             assert_eq!(silence.allows_connect(now), !was_declared);
             silence.apply_route_state(false, has_roles, now);
-            silence.note_connect(true, now);
+            silence.record_connect_result(true, now);
             assert_eq!(silence.allows_connect(now), !has_roles);
-            assert!(silence.allows_connect(now + ROLE_SYNC_TIME));
+            assert!(silence.allows_connect(now + PRIMARY_ROLE_SYNC_DELAY));
         }
     }
 }

@@ -29,23 +29,23 @@ const TIME_WAIT_PERIOD: Duration = Duration::from_secs(60);
 /// Per TIME_WAIT period, the kernel picks source ports until one in this many ports of the range is
 /// used. Its search for a free port gets slow beyond half of the range. Up to four times this share
 /// can be in TIME_WAIT at once: two periods, each for local clients and for tunnels.
-const KERNEL_CHOSEN_SHARE: usize = 8;
+const KERNEL_CHOSEN_PORTS_DIVISOR: usize = 8;
 /// Number of ports that a connection tries before the system chooses one.
-const ATTEMPTS_MAX: usize = 8;
+const BIND_ATTEMPTS_MAX: usize = 8;
 
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct SourcePorts(Mutex<SourcePortState>);
 
 #[derive(Debug, Default)]
 struct SourcePortState {
-    period: Option<Period>,
+    period: Option<PortUsagePeriod>,
     /// Position in [`PortRange::explicit_source_ports`].
     next: usize,
 }
 
 /// Counts the connections in one period whose source port the kernel picked.
 #[derive(Debug)]
-struct Period {
+struct PortUsagePeriod {
     start: Instant,
     count: usize,
     /// Source address of the latest connection. Ports are bound on its IP, since binding on all
@@ -60,7 +60,7 @@ impl SourcePorts {
         range: &PortRange,
         create: impl Fn() -> io::Result<(TcpSocket, SocketAddr)>,
     ) -> io::Result<TcpStream> {
-        for _ in 0..ATTEMPTS_MAX {
+        for _ in 0..BIND_ATTEMPTS_MAX {
             let Some(source) = lock(&self.0).next_source(range, Instant::now()) else {
                 break;
             };
@@ -79,7 +79,7 @@ impl SourcePorts {
         let (socket, destination) = create()?;
         let stream = socket.connect(destination).await?;
         let source = stream.local_addr()?;
-        lock(&self.0).count(source, Instant::now());
+        lock(&self.0).count_kernel_chosen_port(source, Instant::now());
         Ok(stream)
     }
 }
@@ -95,8 +95,8 @@ pub(in crate::builtin) fn is_port_unavailable(error: &io::Error) -> bool {
 impl SourcePortState {
     /// Returns the address to bind; `None` if the system is to choose.
     fn next_source(&mut self, range: &PortRange, now: Instant) -> Option<SocketAddr> {
-        let period = self.period(now)?;
-        if period.count < range.count / KERNEL_CHOSEN_SHARE {
+        let period = self.current_period(now)?;
+        if period.count < range.count / KERNEL_CHOSEN_PORTS_DIVISOR {
             return None;
         }
         let mut source = period.source;
@@ -106,20 +106,21 @@ impl SourcePortState {
     }
 
     /// Counts a connection from a source that the system has chosen.
-    fn count(&mut self, source: SocketAddr, now: Instant) {
+    fn count_kernel_chosen_port(&mut self, source: SocketAddr, now: Instant) {
         let (start, count) = self
-            .period(now)
+            .current_period(now)
             .map_or((now, 0), |period| (period.start, period.count));
-        self.period = Some(Period {
+        self.period = Some(PortUsagePeriod {
             start,
             count: count + 1,
             source,
         });
     }
 
-    fn period(&self, now: Instant) -> Option<&Period> {
-        let is_current =
-            |period: &&Period| now.saturating_duration_since(period.start) < TIME_WAIT_PERIOD;
+    fn current_period(&self, now: Instant) -> Option<&PortUsagePeriod> {
+        let is_current = |period: &&PortUsagePeriod| {
+            now.saturating_duration_since(period.start) < TIME_WAIT_PERIOD
+        };
         self.period.as_ref().filter(is_current)
     }
 }
@@ -131,7 +132,7 @@ mod tests {
     #[test]
     fn system_chooses_a_share_of_the_range_in_each_period() {
         let range = PortRange {
-            count: 2 * KERNEL_CHOSEN_SHARE,
+            count: 2 * KERNEL_CHOSEN_PORTS_DIVISOR,
             explicit_source_ports: vec![7, 5],
         };
         let (mut state, start) = (SourcePortState::default(), Instant::now());
@@ -139,7 +140,7 @@ mod tests {
         for now in [start, start + TIME_WAIT_PERIOD] {
             for port in [2, 4] {
                 assert_eq!(state.next_source(&range, now), None);
-                state.count(at(port), now);
+                state.count_kernel_chosen_port(at(port), now);
             }
             let sources = [(); 4].map(|()| state.next_source(&range, now + TIME_WAIT_PERIOD / 2));
             assert_eq!(sources, [5, 7, 5, 7].map(|port| Some(at(port))));

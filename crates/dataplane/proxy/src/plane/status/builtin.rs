@@ -105,7 +105,7 @@ pub struct TunnelStatus {
 
 impl PlaneStatus {
     /// Ports of one protocol.
-    pub fn of_protocol(&self, protocol: Protocol) -> &PortMap<PortStatus> {
+    pub fn ports_of_protocol(&self, protocol: Protocol) -> &PortMap<PortStatus> {
         match protocol {
             Protocol::Tcp => &self.ports,
             Protocol::Udp => &self.udp,
@@ -161,17 +161,17 @@ impl PlaneStatus {
             .collect()
     }
 
-    pub(super) fn add_to(&self, traffic: &mut Traffic) {
+    pub(super) fn add_to_traffic(&self, traffic: &mut Traffic) {
         for (number, status) in &self.ports {
             // If another data plane also serves this port, the total of open connections is
             // unknown.
             let is_alone = !traffic.ports.contains_key(number);
-            status.add_to(traffic.port(*number), is_alone);
+            status.add_to_traffic(traffic.port_entry(*number), is_alone);
         }
         for stand_in in &self.stand_ins.services {
             for (key, status) in &stand_in.ports {
-                let mut port = PortTraffic::zero();
-                status.add_to(&mut port, true);
+                let mut port = PortTraffic::new_zeroed();
+                status.add_to_traffic(&mut port, true);
                 traffic
                     .stand_in_ports
                     .push((stand_in.service.clone(), *key, port));
@@ -231,7 +231,7 @@ pub struct PortStatus {
 }
 
 impl PortStatus {
-    fn add_to(&self, port: &mut PortTraffic, is_alone: bool) {
+    fn add_to_traffic(&self, port: &mut PortTraffic, is_alone: bool) {
         port.connections_open = is_alone.then_some(self.connections_open);
         port.requests_total += self.requests_total;
         port.connections_total += self.connections_total;
@@ -240,9 +240,9 @@ impl PortStatus {
             let requests = endpoint.requests.as_ref();
             let total = requests.map(|requests| requests.buckets.iter().sum());
             let failed = requests.map(|requests| requests.failed);
-            port.merge(EndpointTraffic {
-                address: endpoint.destination().instance(),
-                via: endpoint.destination().via(),
+            port.merge_endpoint(EndpointTraffic {
+                address: endpoint.destination().instance_address(),
+                via: endpoint.destination().tunnel_address(),
                 requests_total: total.unwrap_or(endpoint.connections_total),
                 in_flight: Some(endpoint.connections_open),
                 failed: failed.or(Some(endpoint.connect_failures)),
@@ -372,13 +372,14 @@ pub enum ListenError {
 }
 
 /// Reason given for a port that another process has bound.
-const PORT_IN_USE: &str = "another program listens there, or on this port of all addresses";
+const PORT_IN_USE_REASON: &str = "another program listens there, or on this port of all addresses";
 // The next two strings are sent between proxies and agents of different versions, in place of enum
 // variants. Do not reword them.
 /// Reason given for a port that a container or process on this host needs.
-const USED_HERE: &str = "a container of this host publishes this port, and answers there itself";
+const PUBLISHED_LOCALLY_REASON: &str =
+    "a container of this host publishes this port, and answers there itself";
 /// Prefix of the reason given for a socket that no packet reaches.
-const NOT_REDIRECTED: &str = "packets are not redirected to the proxy";
+const NOT_REDIRECTED_REASON_PREFIX: &str = "packets are not redirected to the proxy";
 
 impl std::fmt::Display for ListenError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -397,7 +398,7 @@ impl ListenError {
         let (address, cause, remedy) = match self {
             Self::InUse { address } => (
                 address,
-                PORT_IN_USE,
+                PORT_IN_USE_REASON,
                 "give the service another ServicePort, or stop that program",
             ),
             Self::NotPermitted { address } => (
@@ -410,16 +411,18 @@ impl ListenError {
                 "no interface of this host has the address",
                 "add it again",
             ),
-            Self::Other { address, reason } if reason == USED_HERE => (
+            Self::Other { address, reason } if reason == PUBLISHED_LOCALLY_REASON => (
                 address,
-                USED_HERE,
+                PUBLISHED_LOCALLY_REASON,
                 "to balance its requests, give the agent the capability NET_ADMIN, or publish another port",
             ),
-            Self::Other { address, reason } if reason.starts_with(NOT_REDIRECTED) => (
-                address,
-                &**reason,
-                "exempt the bind address from the firewall's NOTRACK rules, or give the service a ServicePort that no container publishes and no instance has as its real port",
-            ),
+            Self::Other { address, reason } if reason.starts_with(NOT_REDIRECTED_REASON_PREFIX) => {
+                (
+                    address,
+                    &**reason,
+                    "exempt the bind address from the firewall's NOTRACK rules, or give the service a ServicePort that no container publishes and no instance has as its real port",
+                )
+            }
             Self::Other { address, reason } => (address, &**reason, ""),
         };
         Problem::failed("services", format!("cannot listen on {address}"))
@@ -428,12 +431,12 @@ impl ListenError {
     }
 
     pub(crate) fn published_locally(address: SocketAddr) -> Self {
-        let reason = USED_HERE.to_owned();
+        let reason = PUBLISHED_LOCALLY_REASON.to_owned();
         Self::Other { address, reason }
     }
 
     pub(crate) fn not_redirected(address: SocketAddr, cause: &str) -> Self {
-        let reason = format!("{NOT_REDIRECTED}: {cause}");
+        let reason = format!("{NOT_REDIRECTED_REASON_PREFIX}: {cause}");
         Self::Other { address, reason }
     }
 

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Counters by xDS resource type.
-pub type Counts = BTreeMap<&'static str, u64>;
+pub type CountsByResourceType = BTreeMap<&'static str, u64>;
 
 /// Status of the xDS server in `/api/v2/local`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -33,13 +33,13 @@ pub struct EnvoyStatus {
     pub rejected: Vec<RejectedStatus>,
     /// Number of sent responses, by resource type.
     #[serde(skip_deserializing)]
-    pub responses: Counts,
+    pub responses: CountsByResourceType,
     /// Number of accepted responses, by resource type.
     #[serde(skip_deserializing)]
-    pub acks: Counts,
+    pub acks: CountsByResourceType,
     /// Number of rejected responses, by resource type.
     #[serde(skip_deserializing)]
-    pub nacks: Counts,
+    pub nacks: CountsByResourceType,
 }
 
 impl EnvoyStatus {

@@ -73,7 +73,7 @@ impl KernelStatus {
 
     /// Adds the kernel's connection counts to `traffic`. It reports neither latencies nor open
     /// connections.
-    pub(super) fn add_to(&self, traffic: &mut Traffic) {
+    pub(super) fn add_to_traffic(&self, traffic: &mut Traffic) {
         for (number, port) in self.ports.iter() {
             for endpoint in &port.endpoints {
                 let endpoint = EndpointTraffic {
@@ -85,7 +85,9 @@ impl KernelStatus {
                     sum_ms: None,
                     avoided: false,
                 };
-                traffic.port(*number).add(endpoint, true);
+                traffic
+                    .port_entry(*number)
+                    .add_endpoint_and_total(endpoint, true);
             }
         }
     }

@@ -37,10 +37,10 @@ impl PlaneDetail {
 
     /// Adds the traffic counters in this status to `traffic`. HAProxy and Envoy report theirs
     /// through [counters](super::Counters) instead.
-    pub(super) fn add_to(&self, traffic: &mut Traffic) {
+    pub(super) fn add_to_traffic(&self, traffic: &mut Traffic) {
         match self {
-            Self::Builtin(status) => status.add_to(traffic),
-            Self::Kernel(status) => status.add_to(traffic),
+            Self::Builtin(status) => status.add_to_traffic(traffic),
+            Self::Kernel(status) => status.add_to_traffic(traffic),
             Self::Haproxy(_) | Self::Envoy(_) => {}
         }
     }

@@ -26,14 +26,17 @@ const PLACEHOLDERS_MAX: usize = 32;
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Runs `task`, which replaces the containers of `services`, with placeholders in place so that
     /// the new containers get the old IP addresses.
-    pub(super) async fn keeping_addresses(
+    pub(super) async fn with_preserved_addresses(
         &self,
         services: &[&str],
         task: Pin<Box<dyn Future<Output = Result<(), Error>> + '_>>,
     ) -> Result<(), Error> {
         let mut placeholders = Vec::new();
         for (network, known) in self.cached_addresses_by_network(services) {
-            self.begin(&self.release.subject(services), "reserve its IP address");
+            self.begin_action(
+                &self.release.progress_label(services),
+                "reserve its IP address",
+            );
             self.warn_if_failed(
                 self.reserve_lower_addresses(&network, &known, &mut placeholders)
                     .await,
@@ -56,7 +59,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 addresses.extend(&container.addresses);
             }
         }
-        let recorded = &mut self.record().addresses;
+        let recorded = &mut self.release_record_mut().addresses;
         recorded.retain(|name, _| self.release.records_addresses(name));
         recorded.extend(present);
     }
@@ -71,7 +74,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Number of containers to start so that a service's cached addresses work again, as far as its
     /// replica count allows.
-    pub(super) fn missing_at_cached_addresses(
+    pub(super) fn replicas_missing_at_cached_addresses(
         &self,
         name: &str,
         serving: &[LocalContainer],

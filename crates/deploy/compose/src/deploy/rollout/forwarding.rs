@@ -8,7 +8,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use catalog::Protocol;
-use discovery::docker::project::PORTS_MAX;
+use discovery::docker::project::NAMED_PORTS_MAX;
 use problem::Error;
 use sys::text::format_list;
 
@@ -34,26 +34,26 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Runs `replacement`, which uses temporary containers, and then forwards their IP addresses to
     /// the service. The caller must keep the lower free addresses occupied with placeholder
     /// containers meanwhile.
-    pub(super) async fn forwarding_addresses(
+    pub(super) async fn with_address_forwarding(
         &self,
         name: &str,
         replacement: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Error> {
         // Create the forwarder image up front: that takes seconds the first time, and no address
         // should be unreachable for that long.
-        self.warn_if_failed(self.engine.prepare_forwarders().await);
+        self.warn_if_failed(self.engine.ensure_forwarder_image().await);
         for network in self.shared_networks(name) {
             for id in &network.forwarders {
                 self.warn_if_failed(self.engine.remove(id).await);
             }
         }
         let outcome = replacement.await;
-        self.end(ActionOutcome::from_result(&outcome));
+        self.end_action(ActionOutcome::from_result(&outcome));
         let mut serving = self.engine.containers(name).await.unwrap_or_default();
         serving.retain(LocalContainer::is_up);
         let mut misled = BTreeSet::new();
         for network in self.shared_networks(name) {
-            let forwarded = self.forward(&network, &serving).await;
+            let forwarded = self.start_forwarders(&network, &serving).await;
             if forwarded != Ok(ForwardingOutcome::Kept) {
                 misled.extend(network.neighbours);
             }
@@ -87,7 +87,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.changes().networks_of(name).cloned().collect()
     }
 
-    async fn forward(
+    async fn start_forwarders(
         &self,
         network: &SharedNetwork,
         serving: &[LocalContainer],
@@ -114,7 +114,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 other.forwarders_max = other.forwarders_max.saturating_sub(added);
             }
         }
-        self.begin(service, "forward the temporary IP address");
+        self.begin_action(service, "forward the temporary IP address");
         while let Some(&address) = vacant.first() {
             let forwarder = Forwarder {
                 service,
@@ -126,7 +126,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let started = self.engine.start_forwarder(&forwarder).await?;
             if !started.addresses.contains(&address) {
                 // Another container has taken or freed an address meanwhile.
-                self.end(ActionOutcome::Failed);
+                self.end_action(ActionOutcome::Failed);
                 return self
                     .engine
                     .remove(&started.id)
@@ -135,7 +135,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             }
             vacant.retain(|address: &IpAddr| !started.addresses.contains(address));
         }
-        self.end(ActionOutcome::Done);
+        self.end_action(ActionOutcome::Done);
         let mut declared = self.release.plan.project.ports(service).into_iter();
         let has_udp = declared.any(|(protocol, _)| protocol != Protocol::Tcp);
         Ok(if has_udp {
@@ -150,13 +150,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     fn forwarded_ports(&self, containers: &[LocalContainer]) -> BTreeSet<u16> {
         let (mut open, mut exposed) = (Vec::new(), Vec::new());
         for container in containers {
-            let listeners = self.engine.listeners(container);
+            let listeners = self.engine.listening_sockets(container);
             open.extend(self.release.open_ports(container, listeners.as_ref()));
             exposed.extend(&container.exposed);
         }
         let mut ports = BTreeSet::new();
         for port in open.into_iter().chain(exposed) {
-            if ports.len() < PORTS_MAX {
+            if ports.len() < NAMED_PORTS_MAX {
                 ports.insert(port);
             }
         }

@@ -26,10 +26,10 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A `healthcheck` interval of at least this length triggers a note about the slow first check.
-const SLOW_INTERVAL: Duration = Duration::from_secs(10);
+const SLOW_HEALTHCHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// With a `start_period`, the first check has run by this time, since `start_interval` defaults to
 /// 5 s.
-const FIRST_CHECK_DUE: Duration = Duration::from_secs(6);
+const FIRST_HEALTHCHECK_DELAY_MAX: Duration = Duration::from_secs(6);
 
 /// Which failures are tolerated while waiting for a container to become healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,22 +58,22 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         patience: RestartTolerance,
     ) -> Result<(), Error> {
         let subject = progress_label_of(containers);
-        self.begin(&subject, "wait until healthy");
-        let deadline = self.deadline();
+        self.begin_action(&subject, "wait until healthy");
+        let deadline = self.health_deadline();
         loop {
             let healthy = self.await_health(containers, patience, deadline).await?;
-            let watch = self.watch_time(&healthy);
+            let watch = self.watch_period(&healthy);
             if !watch.is_zero() {
-                self.begin(&subject, &format!("watch for {}", format_duration(watch)));
+                self.begin_action(&subject, &format!("watch for {}", format_duration(watch)));
             }
             match self.watch_for_issue(&healthy, patience, watch).await? {
                 None => return Ok(()),
                 Some((container, HealthIssue::Pending(reason) | HealthIssue::Port(reason)))
                     if Instant::now() < deadline =>
                 {
-                    self.end(ActionOutcome::Failed);
+                    self.end_action(ActionOutcome::Failed);
                     self.warn(&format!("{}: {reason}", container.name));
-                    self.begin(&subject, "wait until healthy again");
+                    self.begin_action(&subject, "wait until healthy again");
                 }
                 Some((container, symptom)) => {
                     return Err(self.health_error(&container, symptom).await);
@@ -82,11 +82,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    pub(super) fn deadline(&self) -> Instant {
+    pub(super) fn health_deadline(&self) -> Instant {
         Instant::now() + self.changes().options.timeout.unwrap_or(HEALTH_TIMEOUT)
     }
 
-    pub(super) fn watch_time(&self, containers: &[LocalContainer]) -> Duration {
+    pub(super) fn watch_period(&self, containers: &[LocalContainer]) -> Duration {
         let running = containers
             .iter()
             .filter(|container| container.is_up() && !container.is_stand_in);
@@ -94,7 +94,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.changes()
                 .options
                 .watch
-                .unwrap_or_else(|| self.release.service(&container.service).monitor())
+                .unwrap_or_else(|| self.release.service(&container.service).monitor_period())
         });
         times.max().unwrap_or_default()
     }
@@ -108,11 +108,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     ) -> Result<Vec<LocalContainer>, Error> {
         let (mut known, began) = (containers.to_vec(), Instant::now());
         let healthy = async || {
-            let present = self.refresh(&known).await?;
+            let present = self.reinspect_containers(&known).await?;
             present
                 .iter()
                 .for_each(|container| self.explain_slow_check(container, began));
-            let Some((container, symptom)) = self.worst_issue(&known, &present, patience).await
+            let Some((container, symptom)) =
+                self.worst_health_issue(&known, &present, patience).await
             else {
                 return Ok(Some(present));
             };
@@ -122,13 +123,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 && container.restarts == 0
                 && self.changes().options.timeout.is_none()
             {
-                deadline = self.deadline();
+                deadline = self.health_deadline();
             }
             match symptom {
                 HealthIssue::Pending(reason) | HealthIssue::Port(reason)
                     if Instant::now() < deadline =>
                 {
-                    self.detail(&reason);
+                    self.show_detail(&reason);
                 }
                 symptom => return Err(self.health_error(&container, symptom).await),
             }
@@ -143,8 +144,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let name = &container.service;
         if let Some(interval) = container
             .first_check_after
-            .filter(|interval| *interval >= SLOW_INTERVAL)
-            && began.elapsed() >= FIRST_CHECK_DUE
+            .filter(|interval| *interval >= SLOW_HEALTHCHECK_INTERVAL)
+            && began.elapsed() >= FIRST_HEALTHCHECK_DELAY_MAX
             && self.changes_mut().slow_checks.insert(name.clone())
         {
             self.info(&format!("the deploy waits for the first health check of {name}, which Docker runs after the `interval` of {}; \
@@ -161,21 +162,23 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     ) -> Result<Option<(LocalContainer, HealthIssue)>, Error> {
         let until = Instant::now() + time;
         let verdict = async || {
-            let present = self.refresh(containers).await?;
-            let symptom = self.worst_issue(containers, &present, patience).await;
+            let present = self.reinspect_containers(containers).await?;
+            let symptom = self
+                .worst_health_issue(containers, &present, patience)
+                .await;
             Ok((symptom.is_some() || Instant::now() >= until).then_some(symptom))
         };
         self.wait_until(POLL_INTERVAL, verdict).await
     }
 
     pub(super) async fn are_healthy(&self, containers: &[LocalContainer]) -> bool {
-        self.worst_issue(containers, containers, RestartTolerance::None)
+        self.worst_health_issue(containers, containers, RestartTolerance::None)
             .await
             .is_none()
     }
 
     /// A failed container, or else one that is not healthy yet.
-    async fn worst_issue(
+    async fn worst_health_issue(
         &self,
         earlier: &[LocalContainer],
         present: &[LocalContainer],
@@ -238,7 +241,10 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 // A container that has passed an earlier deploy may only be busy.
                 let has_passed = !self.is_outdated(container)
                     && !self.release.is_new(container)
-                    && !self.record().unfinished.contains_key(&container.service);
+                    && !self
+                        .release_record_mut()
+                        .unfinished
+                        .contains_key(&container.service);
                 return Some(if has_passed {
                     HealthIssue::Pending(reason)
                 } else {
@@ -252,9 +258,9 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             }
             _ => {}
         }
-        if !self.release.has_own_check(container)
-            && let Some(listeners) = self.engine.listeners(container)
-            && let Some(reason) = self.required_ports(container).mismatch(&listeners)
+        if !self.release.has_user_health_check(container)
+            && let Some(listeners) = self.engine.listening_sockets(container)
+            && let Some(reason) = self.required_ports(container).describe_mismatch(&listeners)
         {
             return Some(HealthIssue::Port(reason));
         }
@@ -267,7 +273,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         if !self.is_instance(container) {
             return None;
         }
-        match self.agent.check(&container.id).await {
+        match self.agent.health_check_result(&container.id).await {
             Ok(AgentCheck::Passes) => None,
             Ok(AgentCheck::NoResult) => {
                 Some("the sidecar agent has not checked its health yet".to_owned())
@@ -291,18 +297,18 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     /// Whether the agent's health check must pass. Its default check probes the exposed ports,
     /// which a worker may merely have inherited.
     pub(super) fn must_pass_check(&self, container: &LocalContainer) -> bool {
-        self.release.has_own_check(container) || !self.required_ports(container).is_empty()
+        self.release.has_user_health_check(container) || !self.required_ports(container).is_empty()
     }
 
     pub(super) fn listens_nowhere(&self, container: &LocalContainer) -> bool {
-        match self.engine.listeners(container) {
+        match self.engine.listening_sockets(container) {
             Some(listeners) => ports::reachable_ports(&listeners).is_empty(),
             None => self.required_ports(container).is_empty(),
         }
     }
 
     /// Runs `task`, and fails as soon as one of these containers exits.
-    pub(super) async fn while_running<T>(
+    pub(super) async fn fail_on_container_exit<T>(
         &self,
         containers: &[LocalContainer],
         task: impl Future<Output = Result<T, Error>>,
@@ -318,7 +324,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     }
 
     pub(super) async fn require_running(&self, containers: &[LocalContainer]) -> Result<(), Error> {
-        let present = self.refresh(containers).await?;
+        let present = self.reinspect_containers(containers).await?;
         for (earlier, container) in containers.iter().zip(&present) {
             if has_exited(earlier, container)
                 && let Some(reason) = self.describe_crash(container).await
@@ -337,7 +343,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         let awaited: Vec<_> = of_all.filter(|name| !services.contains(name)).collect();
         let mut containers = self.containers(&awaited).await?;
         containers.retain(|container| !container.health.is_passing());
-        let subject = self.release.subject(services);
+        let subject = self.release.progress_label(services);
         let (began, timeout) = (Instant::now(), self.changes().options.timeout);
         for container in containers {
             let is_failing = container.health == HealthState::Unhealthy && !container.is_stand_in;
@@ -346,7 +352,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             } else {
                 DEPENDENCY_TIMEOUT
             });
-            self.begin(&subject, &format!("wait for {}", container.service));
+            self.begin_action(&subject, &format!("wait for {}", container.service));
             if self.await_dependency(&container.id, began + limit).await? {
                 continue;
             }
@@ -359,7 +365,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                     )
                     .await);
             }
-            let service = self.release.qualified(&container.service);
+            let service = self.release.qualified_name(&container.service);
             let problem = Problem::failed(
                 "deploy",
                 format!("{subject} timed out after {limit} waiting for a dependency"),
@@ -385,8 +391,8 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                 return Ok(Some(true));
             }
             if container.is_stand_in {
-                self.detail(&no_healthy_instance_message(
-                    &self.release.qualified(&container.service),
+                self.show_detail(&no_healthy_instance_message(
+                    &self.release.qualified_name(&container.service),
                 ));
             } else if let Some(HealthIssue::Final(reason)) = self
                 .health_issue(&container, &container, RestartTolerance::Restarts)
@@ -422,7 +428,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
 
     /// Shows the end of a failed container's log, and returns the failure.
     pub(super) async fn fail_with_logs(&self, container: &LocalContainer, reason: &str) -> Error {
-        self.end(ActionOutcome::Failed);
+        self.end_action(ActionOutcome::Failed);
         self.show_log(&container.id, &container.name).await;
         let problem =
             Problem::failed("deploy", format!("{} failed", container.name)).because(reason);
@@ -430,9 +436,9 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     }
 
     pub(super) async fn show_log(&self, id: &str, name: &str) {
-        let lines = logs::redacted(
-            self.engine.last_lines(id).await,
-            &logs::secrets(self.release.plan.project),
+        let lines = logs::redact_secrets(
+            self.engine.last_log_lines(id).await,
+            &logs::collect_secrets(self.release.plan.project),
         );
         self.rollout.progress.show_log(name, &lines);
     }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Interval between polls of the lock container's log.
-const LOG_INTERVAL: Duration = Duration::from_secs(2);
+const LOG_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn run_job(&self, job: &str) -> Result<(), Error> {
@@ -24,17 +24,22 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let earlier = self.containers(&[job]).await?;
         if earlier.iter().any(LocalContainer::is_up) {
             // Compose would kill a job that is still running.
-            self.begin(job, "wait for the previous run to finish");
+            self.begin_action(job, "wait for the previous run to finish");
             self.await_job_exit(job).await?;
         }
         self.start_job(job).await?;
-        self.begin(job, "run");
+        self.begin_action(job, "run");
         let ended = self.await_job_exit(job).await?;
         let Some(failed) = ended.iter().find(|container| !container.has_succeeded()) else {
-            return self.engine.change_files(&[job], DeployPhase::Success);
+            return self
+                .engine
+                .update_mounted_files(&[job], DeployPhase::Success);
         };
         // Restore the previous bind-mounted files, which the old containers may mount too.
-        self.warn_if_failed(self.engine.change_files(&[job], DeployPhase::Rollback));
+        self.warn_if_failed(
+            self.engine
+                .update_mounted_files(&[job], DeployPhase::Rollback),
+        );
         let exit = describe_exit(failed.exit_code, failed.is_out_of_memory);
         let mut error = self
             .fail_with_logs(failed, &format!("the container {exit}"))
@@ -45,14 +50,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     async fn start_job(&self, job: &str) -> Result<(), Error> {
-        let Some(lock) = self.release.lock_of(job) else {
-            self.begin(job, "start");
-            return self.up(&[job], RecreatePolicy::ReplaceOutdated).await;
+        let Some(lock) = self.release.lock_service_of(job) else {
+            self.begin_action(job, "start");
+            return self
+                .compose_up(&[job], RecreatePolicy::ReplaceOutdated)
+                .await;
         };
-        self.begin(job, "acquire the job lock");
+        self.begin_action(job, "acquire the job lock");
         let services = [&*lock, job];
         let started = tokio::select! {
-            started = self.up(&services, RecreatePolicy::ReplaceOutdated) => started,
+            started = self.compose_up(&services, RecreatePolicy::ReplaceOutdated) => started,
             interrupted = self.follow_log(&lock) => interrupted,
         };
         let Err(error) = started else {
@@ -63,7 +70,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             // other hosts.
             self.engine.stop(&container, None).await?;
             if container.status == ContainerState::Exited && container.exit_code != 0 {
-                let reason = self.engine.last_lines(&container.id).await.pop();
+                let reason = self.engine.last_log_lines(&container.id).await.pop();
                 let reason = reason.unwrap_or_else(|| error.to_string());
                 return Err(Error::msg(reason.trim_start_matches("sidecar: ")));
             }
@@ -79,21 +86,21 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             if let Some(container) = containers.iter().find(|container| container.is_up()) {
                 let line = self
                     .engine
-                    .last_lines(&container.id)
+                    .last_log_lines(&container.id)
                     .await
                     .pop()
                     .unwrap_or_default();
-                self.detail(line.trim_start_matches("sidecar: "));
+                self.show_detail(line.trim_start_matches("sidecar: "));
             }
             Ok(None)
         };
-        self.wait_until(LOG_INTERVAL, show).await
+        self.wait_until(LOG_POLL_INTERVAL, show).await
     }
 
     /// Waits for a job to exit. A job may run for any length of time, and continues if the command
     /// is interrupted. Only its restarts have a deadline.
     async fn await_job_exit(&self, job: &str) -> Result<Vec<LocalContainer>, Error> {
-        let deadline = self.deadline();
+        let deadline = self.health_deadline();
         let is_awaited = |container: &LocalContainer| {
             container.is_up() || (container.is_running && Instant::now() < deadline)
         };

@@ -66,15 +66,15 @@ impl<E, A> fmt::Debug for Rollout<'_, E, A> {
 impl<E: Engine, A: Agent> Rollout<'_, E, A> {
     pub async fn run(&self, steps: &[Step<'_>]) -> Result<(), Error> {
         let task = Task::new(self, 0);
-        task.record_ports_of_current();
+        task.record_ports_of_current_containers();
         task.record_addresses(self.release.plan.containers);
         let outcome = match Box::pin(task.execute_all(steps)).await {
             Ok(()) => {
-                task.close_record();
+                task.clear_pending_record_entries();
                 Ok(())
             }
             Err(error) => {
-                let error = Box::pin(task.withdraw_newcomers(error)).await;
+                let error = Box::pin(task.remove_failed_incoming_services(error)).await;
                 task.record_portless_starts().await;
                 Err(Box::pin(task.restore_orphans(error)).await)
             }
@@ -82,12 +82,12 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
         task.warn_if_failed(task.store_record().await);
         let concluded = async {
             outcome?;
-            task.conclude().await
+            task.finish_successful_run().await
         };
         let Err(error) = concluded.await else {
             return Ok(());
         };
-        task.end(ActionOutcome::Failed);
+        task.end_action(ActionOutcome::Failed);
         Err(task.report_failure(error).await)
     }
 
@@ -97,7 +97,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
         let replace = async |(number, replacement)| {
             let task = Task::new(self, number);
             let outcome = task.replace(replacement).await;
-            task.end(ActionOutcome::from_result(&outcome));
+            task.end_action(ActionOutcome::from_result(&outcome));
             outcome
         };
         let outcomes = join_all(replacements.iter().enumerate().map(replace)).await;
@@ -115,34 +115,41 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         for (position, step) in steps.iter().enumerate() {
             self.check_interrupted()?;
             if position > 0 && matches!(step, Step::Replace(_) | Step::Remove { .. }) {
-                self.verify(VerificationScope::Crashes).await?;
+                self.verify_stable(VerificationScope::Crashes).await?;
             }
             self.record_step_start(step).await?;
             match step {
                 Step::Start(services) => {
-                    self.with_holds(&self.newcomers(), &[], Box::pin(self.start(services)))
-                        .await?;
+                    self.with_traffic_held_and_kept(
+                        &self.incoming_services(),
+                        &[],
+                        Box::pin(self.start_services(services)),
+                    )
+                    .await?;
                 }
-                Step::Check(services) => self.check(services).await?,
+                Step::Check(services) => self.check_health(services).await?,
                 Step::Job(job) => self.run_job(job).await?,
                 Step::Replace(replacements) => self.rollout.replace_all(replacements).await?,
                 Step::Retire(orphan) => self.retire_orphan(orphan).await?,
                 Step::Remove { service, kept } => self.scale_down(service, *kept).await?,
             }
-            self.end(ActionOutcome::Done);
+            self.end_action(ActionOutcome::Done);
         }
         Ok(())
     }
 
-    async fn start(&self, services: &[&str]) -> Result<(), Error> {
+    async fn start_services(&self, services: &[&str]) -> Result<(), Error> {
         self.await_dependencies(services).await?;
         let start = async {
-            self.begin(&self.release.subject(services), "start");
-            self.up(services, RecreatePolicy::ReplaceOutdated).await
+            self.begin_action(&self.release.progress_label(services), "start");
+            self.compose_up(services, RecreatePolicy::ReplaceOutdated)
+                .await
         };
         // When a service moves between hosts, its container replaces its stand-in or the reverse,
         // and should get the same IP address.
-        let outcome = self.keeping_addresses(services, Box::pin(start)).await;
+        let outcome = self
+            .with_preserved_addresses(services, Box::pin(start))
+            .await;
         for name in services.iter().filter(|name| self.release.is_local(name)) {
             self.warn_of_lost_addresses(name).await;
         }
@@ -151,27 +158,28 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Runs `docker compose up`. A failed start gets the same exit code as a container that turns
     /// unhealthy.
-    async fn up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error> {
-        self.engine.change_files(services, DeployPhase::Start)?;
+    async fn compose_up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error> {
+        self.engine
+            .update_mounted_files(services, DeployPhase::Start)?;
         let started = self.engine.up(services, existing).await;
         for name in services {
-            self.warn_if_failed(self.keep_names(name).await);
+            self.warn_if_failed(self.restore_container_names(name).await);
         }
         started.map_err(|error| error.with_exit(Exit::Unhealthy))
     }
 
-    async fn check(&self, services: &[&str]) -> Result<(), Error> {
+    async fn check_health(&self, services: &[&str]) -> Result<(), Error> {
         let containers = self.containers(services).await?;
         let stable = Box::pin(self.wait_until_stable(&containers, RestartTolerance::Restarts));
-        self.with_traffic_held(&self.newcomers(), &[], stable)
+        self.with_traffic_held(&self.incoming_services(), &[], stable)
             .await?;
-        let mut running = self.refresh(&containers).await?;
+        let mut running = self.reinspect_containers(&containers).await?;
         running.retain(LocalContainer::is_up);
         let routed = self
-            .while_running(&running, self.await_routes(&running))
+            .fail_on_container_exit(&running, self.await_routes(&running))
             .await;
         self.tolerate_unconfirmed(routed)?;
-        self.watch_newcomers(&running).await?;
+        self.watch_incoming_services(&running).await?;
         self.mark_passed(services, &running).await;
         Ok(())
     }
@@ -184,7 +192,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let is_good = container.is_up() && !self.is_outdated(container);
             (!is_good, !self.has_cached_address(container))
         });
-        self.discard(containers.get(kept..).unwrap_or_default())
+        self.drain_and_remove(containers.get(kept..).unwrap_or_default())
             .await
     }
 }

@@ -11,7 +11,7 @@ use super::task::Task;
 use crate::{
     deploy::{
         effects::{Agent, Engine},
-        release::services_of,
+        release::format_service_names,
     },
     options::StageKind,
     project::LocalContainer,
@@ -19,7 +19,7 @@ use crate::{
 
 impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     /// Returns the services that this stage starts here while another host serves them.
-    pub(super) fn newcomers(&self) -> Vec<&'a str> {
+    pub(super) fn incoming_services(&self) -> Vec<&'a str> {
         let (release, changes) = (self.release, self.changes());
         let Some(stage) = changes
             .stage
@@ -42,9 +42,12 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
 
     /// Watches the error rate of services that start here while another host serves them, and of
     /// services that moved here with their data.
-    pub(super) async fn watch_newcomers(&self, running: &[LocalContainer]) -> Result<(), Error> {
+    pub(super) async fn watch_incoming_services(
+        &self,
+        running: &[LocalContainer],
+    ) -> Result<(), Error> {
         let (newcomers, moving) = (
-            self.newcomers(),
+            self.incoming_services(),
             self.changes().stage.clone().unwrap_or_default().moving,
         );
         let mut watched = running.to_vec();
@@ -58,20 +61,20 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
 
     /// Removes the services that were moving to this host but did not pass their checks. Adds the
     /// outcome to `error`.
-    pub(super) async fn withdraw_newcomers(&self, error: Error) -> Error {
+    pub(super) async fn remove_failed_incoming_services(&self, error: Error) -> Error {
         self.begin_rollback();
-        let mut failed = self.newcomers();
-        failed.retain(|name| self.record().unfinished.contains_key(*name));
+        let mut failed = self.incoming_services();
+        failed.retain(|name| self.release_record_mut().unfinished.contains_key(*name));
         let mut containers = self.containers(&failed).await.unwrap_or_default();
         containers.retain(|container| !container.is_stand_in);
         if containers.is_empty() {
             return error;
         }
-        let removed = self.discard(&containers).await;
+        let removed = self.drain_and_remove(&containers).await;
         let outcome = format!(
             "the new container was removed, and the other hosts still serve {}",
-            services_of(&containers)
+            format_service_names(&containers)
         );
-        self.with_outcome(error, removed.map(|()| outcome))
+        self.add_rollback_outcome(error, removed.map(|()| outcome))
     }
 }

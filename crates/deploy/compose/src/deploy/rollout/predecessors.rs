@@ -18,19 +18,19 @@ use crate::{
 };
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    pub(super) fn record(&self) -> RefMut<'_, ReleaseRecord> {
+    pub(super) fn release_record_mut(&self) -> RefMut<'_, ReleaseRecord> {
         RefMut::map(self.changes_mut(), |changes| &mut changes.record)
     }
 
     pub(super) fn is_predecessor(&self, container: &LocalContainer) -> bool {
-        self.record()
+        self.release_record_mut()
             .predecessors(&container.service)
             .contains(&container.id)
     }
 
     pub(super) fn required_ports(&self, container: &LocalContainer) -> RequiredPorts {
         let earlier = self
-            .record()
+            .release_record_mut()
             .ports
             .get(&container.service)
             .cloned()
@@ -41,12 +41,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         } else {
             self.release.declared_ports(&container.service)
         };
-        earlier.required(&declared, &container.exposed)
+        earlier.required_ports(&declared, &container.exposed)
     }
 
     /// Refreshes the recorded ports of up-to-date containers. A process may have opened ports after
     /// its deploy, or `up` may have replaced the container.
-    pub(super) fn record_ports_of_current(&self) {
+    pub(super) fn record_ports_of_current_containers(&self) {
         for container in self.release.plan.containers {
             let open = self
                 .changes()
@@ -54,7 +54,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .get(&container.id)
                 .map(|listeners| ports::reachable_ports(listeners));
             let is_settled = !self.is_outdated(container)
-                && !self.record().unfinished.contains_key(&container.service);
+                && !self
+                    .release_record_mut()
+                    .unfinished
+                    .contains_key(&container.service);
             if let Some(open) = open.filter(|open| is_settled && !open.is_empty()) {
                 self.record_ports(container, open);
             }
@@ -65,7 +68,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         match step {
             Step::Start(services) => {
                 for name in services.iter().filter(|name| self.release.is_local(name)) {
-                    self.record()
+                    self.release_record_mut()
                         .unfinished
                         .entry((*name).to_owned())
                         .or_default();
@@ -73,7 +76,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                     // fail on another host before it checks this service. The agent corrects the
                     // record as soon as the container listens.
                     if self.release.plan.project.may_be_worker(name) {
-                        self.record().ports.entry((*name).to_owned()).or_default();
+                        self.release_record_mut()
+                            .ports
+                            .entry((*name).to_owned())
+                            .or_default();
                     }
                 }
             }
@@ -104,19 +110,21 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// The agent would otherwise probe such a worker at the ports that its image exposes, and
     /// report it as down.
     pub(super) async fn record_portless_starts(&self) {
-        let unfinished = Vec::from_iter(self.record().unfinished.keys().cloned());
+        let unfinished = Vec::from_iter(self.release_record_mut().unfinished.keys().cloned());
         for name in unfinished {
-            if self.record().ports.contains_key(&name)
+            if self.release_record_mut().ports.contains_key(&name)
                 || !self.release.declared_ports(&name).is_empty()
             {
                 continue;
             }
             let containers = self.engine.containers(&name).await.unwrap_or_default();
             let is_idle = |container: &&LocalContainer| {
-                self.engine.listeners(container).is_some_and(|listeners| {
-                    ports::reachable_ports(&listeners).is_empty()
-                        && listener_on_exposed_port(container, &listeners).is_none()
-                })
+                self.engine
+                    .listening_sockets(container)
+                    .is_some_and(|listeners| {
+                        ports::reachable_ports(&listeners).is_empty()
+                            && listener_on_exposed_port(container, &listeners).is_none()
+                    })
             };
             if let Some(container) = containers.iter().find(is_idle) {
                 self.record_ports(container, Ports::new());
@@ -126,7 +134,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     fn record_pending_addresses(&self, service: &str) {
         let cached = self.changes().cached_addresses(service);
-        let mut record = self.record();
+        let mut record = self.release_record_mut();
         let earlier = record.pending_addresses.insert(service.to_owned(), cached);
         let names = record.pending_names.entry(service.to_owned()).or_default();
         // After an unfinished run, the present containers may be temporary ones.
@@ -142,7 +150,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn record_predecessors(&self, name: &str) -> Result<(), Error> {
         let mut old = self.engine.containers(name).await?;
         old.retain(|container| container.is_up() && self.is_outdated(container));
-        let is_unfinished = self.record().unfinished.contains_key(name);
+        let is_unfinished = self.release_record_mut().unfinished.contains_key(name);
         if is_unfinished {
             self.changes_mut().resumed.insert(name.to_owned());
             let has_others =
@@ -152,17 +160,21 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             }
         }
         let ids = old.iter().map(|container| container.id.clone()).collect();
-        self.record().unfinished.insert(name.to_owned(), ids);
-        let ports = self.ports_of_old(name, &old).await;
+        self.release_record_mut()
+            .unfinished
+            .insert(name.to_owned(), ids);
+        let ports = self.ports_of_old_containers(name, &old).await;
         // Keep the recorded ports if the old container is hung and listens on none.
         if !ports.open.is_empty() {
-            self.record().ports.insert(name.to_owned(), ports);
+            self.release_record_mut()
+                .ports
+                .insert(name.to_owned(), ports);
         }
         Ok(())
     }
 
-    async fn ports_of_old(&self, name: &str, old: &[LocalContainer]) -> PortUse {
-        let recorded = self.record().ports.get(name).cloned();
+    async fn ports_of_old_containers(&self, name: &str, old: &[LocalContainer]) -> PortUse {
+        let recorded = self.release_record_mut().ports.get(name).cloned();
         // Inspecting a container does not distinguish the Compose file's ports from the image's.
         let (declared, called) = match recorded {
             Some(ports) => (ports.declared, ports.called),
@@ -179,7 +191,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             ports.exposed.extend(&container.exposed);
             ports.open.extend(
                 self.release
-                    .open_ports(container, self.engine.listeners(container).as_ref()),
+                    .open_ports(container, self.engine.listening_sockets(container).as_ref()),
             );
             let called = self.agent.called_ports(&container.id).await;
             ports.called.extend(called.unwrap_or_default());
@@ -190,19 +202,22 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Records that these services passed their checks with these containers, and warns about
     /// suspicious ports.
     pub(super) async fn mark_passed(&self, services: &[&str], containers: &[LocalContainer]) {
-        self.end(ActionOutcome::Done);
+        self.end_action(ActionOutcome::Done);
         self.report_passed(services).await;
-        self.warn_if_failed(self.engine.change_files(services, DeployPhase::Success));
+        self.warn_if_failed(
+            self.engine
+                .update_mounted_files(services, DeployPhase::Success),
+        );
         self.record_addresses(containers);
         for name in services {
-            self.record().unfinished.remove(*name);
+            self.release_record_mut().unfinished.remove(*name);
             let Some(container) = containers
                 .iter()
                 .find(|container| container.service == *name)
             else {
                 continue;
             };
-            let Some(listeners) = self.engine.listeners(container) else {
+            let Some(listeners) = self.engine.listening_sockets(container) else {
                 continue;
             };
             let open = ports::reachable_ports(&listeners);
@@ -223,7 +238,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     fn warn_of_closed_ports(&self, container: &LocalContainer, open: &Ports) {
         let name = &container.service;
-        let earlier = self.record().ports.get(name).cloned().unwrap_or_default();
+        let earlier = self
+            .release_record_mut()
+            .ports
+            .get(name)
+            .cloned()
+            .unwrap_or_default();
         let lost = &(&earlier.called & &earlier.open) - open;
         if !lost.is_empty() {
             self.warn(&format!(
@@ -242,7 +262,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if is_news
             && !meant.is_empty()
             && meant.is_disjoint(open)
-            && !self.release.has_own_check(container)
+            && !self.release.has_user_health_check(container)
         {
             self.warn(&format!(
                 "{name} exposes {}, but so far {}",
@@ -253,7 +273,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     fn record_ports(&self, container: &LocalContainer, open: Ports) {
-        let mut record = self.record();
+        let mut record = self.release_record_mut();
         let ports = record.ports.entry(container.service.clone()).or_default();
         ports.declared = self.release.declared_ports(&container.service);
         ports.exposed.clone_from(&container.exposed);
@@ -263,7 +283,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Cleans up the record after the last step. Any entries still pending belong to services that
     /// left this host.
-    pub(super) fn close_record(&self) {
+    pub(super) fn clear_pending_record_entries(&self) {
         if self
             .changes()
             .stage
@@ -272,18 +292,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         {
             return;
         }
-        let mut record = self.record();
+        let mut record = self.release_record_mut();
         record.unfinished.clear();
         record.pending_addresses.clear();
         record.pending_names.clear();
         record
             .ports
-            .retain(|name, _| self.release.plan.is_here(name));
+            .retain(|name, _| self.release.plan.runs_here(name));
     }
 
     /// Stores the record, and then discards the snapshots that it no longer names.
     pub(super) async fn store_record(&self) -> Result<(), Error> {
-        let record = self.record().clone();
+        let record = self.release_record_mut().clone();
         self.engine.store_record(&record).await?;
         let snapshots = std::mem::take(&mut self.changes_mut().snapshots);
         for snapshot in snapshots {

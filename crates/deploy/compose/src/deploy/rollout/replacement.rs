@@ -18,24 +18,24 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn replace(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
         let name = replacement.services[0];
         self.await_dependencies(&replacement.services).await?;
-        self.end(ActionOutcome::Done);
+        self.end_action(ActionOutcome::Done);
         let attempt = Box::pin(async {
             let attempt = Box::pin(self.replace_or_roll_back(replacement));
             if replacement.strategy == Strategy::ViaTemporary {
-                self.forwarding_addresses(name, attempt).await
+                self.with_address_forwarding(name, attempt).await
             } else {
                 attempt.await
             }
         });
-        self.announce_stop(replacement);
+        self.announce_stop_first(replacement);
         let outcome = if replacement.strategy == Strategy::StartFirst {
             attempt.await
         } else {
-            let attempt = Box::pin(self.keeping_addresses(&replacement.services, attempt));
+            let attempt = Box::pin(self.with_preserved_addresses(&replacement.services, attempt));
             self.with_lock(name, attempt).await
         };
         if outcome.is_ok() {
-            self.record().pending_addresses.remove(name);
+            self.release_record_mut().pending_addresses.remove(name);
         }
         self.warn_of_lost_addresses(name).await;
         outcome
@@ -44,8 +44,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn replace_or_roll_back(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
         let (services, name) = (&replacement.services, replacement.services[0]);
         let outcome = match replacement.strategy {
-            Strategy::StartFirst | Strategy::ViaTemporary => self.start_first(name).await,
-            Strategy::StopFirst(_) => self.stop_first(services).await,
+            Strategy::StartFirst | Strategy::ViaTemporary => self.replace_start_first(name).await,
+            Strategy::StopFirst(_) => self.replace_stop_first(services).await,
         };
         match outcome {
             Ok(new) => {
@@ -61,7 +61,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Starts new containers alongside the old ones, then retires the old ones in batches. Returns
     /// the new containers.
-    async fn start_first(&self, name: &str) -> Result<Vec<LocalContainer>, Error> {
+    async fn replace_start_first(&self, name: &str) -> Result<Vec<LocalContainer>, Error> {
         let service = self.release.service(name);
         loop {
             let containers = self.engine.containers(name).await?;
@@ -69,7 +69,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 containers.into_iter().partition(LocalContainer::is_up);
             // Remove stopped containers, including the previous batch, or Compose would start them
             // again.
-            self.retire(&stopped, &[], TakeSnapshot::Yes).await?;
+            self.drain_and_stop(&stopped, &[], TakeSnapshot::Yes)
+                .await?;
             self.remove(&stopped).await?;
 
             let old: Vec<_> = running
@@ -77,17 +78,21 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .filter(|container| self.is_outdated(container))
                 .cloned()
                 .collect();
-            let (batch, later) = old.split_at(old.len().min(service.parallelism()));
+            let (batch, later) = old.split_at(old.len().min(service.update_parallelism()));
             let wanted = service.replicas().saturating_sub(later.len()).max(1);
             let scale = running.len().max(old.len() + wanted);
             let new = self
-                .launch(&[name], RecreatePolicy::ScaleTo(scale), &running)
+                .start_and_verify(&[name], RecreatePolicy::ScaleTo(scale), &running)
                 .await?;
-            self.while_running(&new, self.await_routes(&new)).await?;
+            self.fail_on_container_exit(&new, self.await_routes(&new))
+                .await?;
             self.watch_calls(&new).await?;
-            self.while_running(&new, self.verify(VerificationScope::Peers(&[name])))
-                .await?;
-            self.retire(batch, &new, TakeSnapshot::No).await?;
+            self.fail_on_container_exit(
+                &new,
+                self.verify_stable(VerificationScope::Peers(&[name])),
+            )
+            .await?;
+            self.drain_and_stop(batch, &new, TakeSnapshot::No).await?;
             if later.is_empty() {
                 return Ok(new);
             }
@@ -95,12 +100,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Stops the old containers, then starts and checks the new ones. Returns the new containers.
-    async fn stop_first(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Error> {
-        self.verify(VerificationScope::Peers(services)).await?;
+    async fn replace_stop_first(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Error> {
+        self.verify_stable(VerificationScope::Peers(services))
+            .await?;
         let before = self.containers(services).await?;
         self.check_interrupted()?;
         let existing = if before.iter().any(|container| self.is_outdated(container)) {
-            self.retire(&before, &[], self.snapshot_unless_stateful(services))
+            self.drain_and_stop(&before, &[], self.snapshot_unless_stateful(services))
                 .await?;
             RecreatePolicy::ReplaceAll
         } else {
@@ -108,11 +114,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             RecreatePolicy::Keep
         };
         self.check_interrupted()?;
-        let new = self.launch(services, existing, &before).await?;
-        let routed = self.while_running(&new, self.await_routes(&new)).await;
+        let new = self.start_and_verify(services, existing, &before).await?;
+        let routed = self
+            .fail_on_container_exit(&new, self.await_routes(&new))
+            .await;
         self.tolerate_unconfirmed(routed)?;
         self.watch_calls(&new).await?;
-        self.while_running(&new, self.verify(VerificationScope::Peers(services)))
+        self.fail_on_container_exit(&new, self.verify_stable(VerificationScope::Peers(services)))
             .await?;
         self.require_running(&new).await?;
         Ok(new)
@@ -120,15 +128,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Starts the containers of the release, and lets calls reach them once they have stayed
     /// healthy.
-    async fn launch(
+    async fn start_and_verify(
         &self,
         services: &[&str],
         existing: RecreatePolicy,
         before: &[LocalContainer],
     ) -> Result<Vec<LocalContainer>, Error> {
-        self.begin(&self.release.subject(services), "start the new container");
+        self.begin_action(
+            &self.release.progress_label(services),
+            "start the new container",
+        );
         let proof = async {
-            let started = self.up(services, existing).await;
+            let started = self.compose_up(services, existing).await;
             let mut new = self.containers(services).await?;
             self.record_temporary_addresses(&new);
             new.retain(|container| !self.is_outdated(container));
@@ -170,7 +181,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             containers.into_iter().partition(LocalContainer::is_up);
         // Remove the stopped containers: Compose would start them, and their names are needed.
         self.remove(&stopped).await?;
-        let missing = self.missing_at_cached_addresses(name, &serving);
+        let missing = self.replicas_missing_at_cached_addresses(name, &serving);
         if missing == 0 {
             self.transfer_names(name, &[], &serving).await;
             return Ok(());
@@ -179,7 +190,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             return Ok(());
         };
         self.begin_rollback();
-        self.discard(&self.added_containers(name, &serving).await?)
+        self.drain_and_remove(&self.added_containers(name, &serving).await?)
             .await?;
         Err(error.fix(format!(
             "{name} runs the new version; run the command again to give it its old IP address"
@@ -194,20 +205,23 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         serving: &[LocalContainer],
         count: usize,
     ) -> Result<(), Error> {
-        self.begin(name, "start again at the old IP address");
+        self.begin_action(name, "start again at the old IP address");
         let start = async {
             self.engine
                 .up(&[name], RecreatePolicy::ScaleTo(serving.len() + count))
                 .await?;
             let added = self.added_containers(name, serving).await?;
-            self.await_health(&added, RestartTolerance::None, self.deadline())
+            self.await_health(&added, RestartTolerance::None, self.health_deadline())
                 .await
         };
         let added = self
             .with_traffic_held(&[name], serving, Box::pin(start))
             .await?;
         self.transfer_names(name, &added, serving).await;
-        self.tolerate_unconfirmed(self.while_running(&added, self.await_routes(&added)).await)
+        self.tolerate_unconfirmed(
+            self.fail_on_container_exit(&added, self.await_routes(&added))
+                .await,
+        )
     }
 
     /// Gives the new containers the names of the old ones, since other containers may call them by
@@ -219,7 +233,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         added: &[LocalContainer],
         serving: &[LocalContainer],
     ) {
-        let names = self.record().pending_names.get(service).cloned();
+        let names = self
+            .release_record_mut()
+            .pending_names
+            .get(service)
+            .cloned();
         let names = names.unwrap_or_default();
         let is_vacant = |name: &&String| added.iter().chain(serving).all(|one| one.name != **name);
         // A temporary container is kept if it got one of the old addresses.
@@ -234,7 +252,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Restores the names set by [`Task::transfer_names`], because Compose names a recreated
     /// container by its number.
-    pub(super) async fn keep_names(&self, service: &str) -> Result<(), Error> {
+    pub(super) async fn restore_container_names(&self, service: &str) -> Result<(), Error> {
         let stem = |name: &str| name.rsplit_once('-').map(|(stem, _)| stem.to_owned());
         let is_renamed = |old: &&LocalContainer| !old.name.ends_with(&format!("-{}", old.number));
         let renamed = Vec::from_iter(self.release.containers(service).filter(is_renamed));
@@ -268,13 +286,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Tells the user that a service will stop before it is replaced, unless the command already
     /// said so. This only happens in a stage of `sidecar up`, which may discover such a service
     /// after the deploy has begun.
-    fn announce_stop(&self, replacement: &Replacement<'_>) {
+    fn announce_stop_first(&self, replacement: &Replacement<'_>) {
         let Some(stage) = &self.release.plan.stage else {
             return;
         };
-        let stop = self.release.stop_first(replacement);
+        let stop = self.release.stop_first_notice(replacement);
         let news = stop.filter(|stop| !stage.announced_stops.contains(&stop.service));
-        for (_, text) in StopFirst::summaries(&news) {
+        for (_, text) in StopFirst::summarize_by_reason(&news) {
             self.info(&text);
         }
     }

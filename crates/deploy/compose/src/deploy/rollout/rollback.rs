@@ -13,7 +13,7 @@ use super::{health::RestartTolerance, task::Task};
 use crate::{
     deploy::{
         effects::{ActionOutcome, Agent, Engine},
-        release::{Replacement, Strategy, names_of, progress_label_of},
+        release::{Replacement, Strategy, format_container_names, progress_label_of},
         snapshots::Snapshot,
     },
     files::DeployPhase,
@@ -58,7 +58,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Drains and stops containers, then snapshots the predecessors among them. A snapshot of a
     /// running container could contain a stale PID file that blocks the restart. Fails if one of
     /// the `successors` exits meanwhile.
-    pub(super) async fn retire(
+    pub(super) async fn drain_and_stop(
         &self,
         containers: &[LocalContainer],
         successors: &[LocalContainer],
@@ -70,13 +70,15 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             // Without the image the snapshot may fail, so try it while the container is still
             // serving.
             if !self.engine.has_image_of(container).await
-                && let Err(mut error) = self.save(container).await
+                && let Err(mut error) = self.save_snapshot(container).await
             {
                 error.problem.what += ", whose image was removed by a build or prune";
                 return Err(error);
             }
         }
-        let drained = self.while_running(successors, self.drain(containers)).await;
+        let drained = self
+            .fail_on_container_exit(successors, self.drain(containers))
+            .await;
         if self.is_rolling_back() {
             self.warn_if_failed(drained);
         } else {
@@ -84,7 +86,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
         self.stop(containers).await?;
         for container in &saved {
-            self.save(container).await?;
+            self.save_snapshot(container).await?;
         }
         self.require_running(successors).await
     }
@@ -99,9 +101,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .rev();
         for batch in services.flat_map(|of_service| of_service.chunks(PARALLEL_STOPS_MAX)) {
             let name = &batch[0].service;
-            self.begin(
+            self.begin_action(
                 &progress_label_of(batch),
-                &format!("stop {}", names_of(batch)),
+                &format!("stop {}", format_container_names(batch)),
             );
             let service = self.release.project.services.get(name);
             for stopped in join_all(
@@ -117,9 +119,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
-    async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
+    async fn save_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let name = &container.name;
-        self.begin(
+        self.begin_action(
             &progress_label_of(slice::from_ref(container)),
             &format!("snapshot {name}"),
         );
@@ -147,8 +149,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Drains, stops and removes containers, without a snapshot.
-    pub(super) async fn discard(&self, containers: &[LocalContainer]) -> Result<(), Error> {
-        Box::pin(self.retire(containers, &[], TakeSnapshot::No)).await?;
+    pub(super) async fn drain_and_remove(
+        &self,
+        containers: &[LocalContainer],
+    ) -> Result<(), Error> {
+        Box::pin(self.drain_and_stop(containers, &[], TakeSnapshot::No)).await?;
         self.remove(containers).await
     }
 
@@ -158,11 +163,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let containers = self.engine.containers(name).await?;
         if !containers
             .iter()
-            .any(|orphan| self.release.needs_name_of(orphan))
+            .any(|orphan| self.release.needs_container_name_of(orphan))
         {
-            return self.retire(&containers, &[], TakeSnapshot::No).await;
+            return self
+                .drain_and_stop(&containers, &[], TakeSnapshot::No)
+                .await;
         }
-        self.retire(&containers, &[], self.snapshot_unless_stateful(&[name]))
+        self.drain_and_stop(&containers, &[], self.snapshot_unless_stateful(&[name]))
             .await?;
         self.remove(&containers).await
     }
@@ -172,15 +179,15 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.begin_rollback();
         self.warn(&format!(
             "rolling back {}",
-            self.release.subject(&replacement.services)
+            self.release.progress_label(&replacement.services)
         ));
-        let undone = self.undo(replacement).await;
-        self.with_outcome(error, undone)
+        let undone = self.try_roll_back(replacement).await;
+        self.add_rollback_outcome(error, undone)
     }
 
     /// Rolls back a replacement if possible, and returns a sentence that says which version now
     /// runs.
-    async fn undo(
+    async fn try_roll_back(
         &self,
         Replacement { services, strategy }: &Replacement<'_>,
     ) -> Result<String, Error> {
@@ -205,7 +212,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let (earlier, failed): (Vec<_>, Vec<_>) =
                 others.into_iter().partition(|one| self.is_outdated(one));
             if starts_first && earlier.iter().any(LocalContainer::is_up) {
-                self.discard(&failed).await?;
+                self.drain_and_remove(&failed).await?;
             }
             return Ok(format!(
                 "{name} has no working container to roll back to; deploy a version that works"
@@ -219,14 +226,17 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let (in_the_way, beside): (Vec<_>, Vec<_>) = others.into_iter().partition(|new| {
             !starts_first || has_old_address(new) || conflicts_with_predecessors(new, &old)
         });
-        self.discard(&in_the_way).await?;
-        self.warn_if_failed(self.engine.change_files(services, DeployPhase::Rollback));
-        self.restore(&old).await?;
-        self.discard(&beside).await?;
-        self.record()
+        self.drain_and_remove(&in_the_way).await?;
+        self.warn_if_failed(
+            self.engine
+                .update_mounted_files(services, DeployPhase::Rollback),
+        );
+        self.restore_predecessors(&old).await?;
+        self.drain_and_remove(&beside).await?;
+        self.release_record_mut()
             .unfinished
             .retain(|name, _| !services.contains(&name.as_str()));
-        self.record().pending_addresses.remove(name);
+        self.release_record_mut().pending_addresses.remove(name);
         let was_away = !old.iter().any(Predecessor::is_running);
         Ok(format!(
             "rolled back: the old {name} is running{}",
@@ -238,13 +248,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// adds the outcome to `error`.
     pub(super) async fn restore_orphans(&self, mut error: Error) -> Error {
         self.begin_rollback();
-        let unfinished: Vec<_> = self.record().unfinished.keys().cloned().collect();
+        let unfinished: Vec<_> = self
+            .release_record_mut()
+            .unfinished
+            .keys()
+            .cloned()
+            .collect();
         for orphan in unfinished
             .iter()
             .filter(|name| !self.release.project.services.contains_key(*name))
         {
             if let Some(undone) = self.restore_orphan(orphan).await.transpose() {
-                error = self.with_outcome(error, undone);
+                error = self.add_rollback_outcome(error, undone);
             }
         }
         error
@@ -258,14 +273,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let mut successors = self.containers(&services).await?;
         successors.retain(|new| conflicts_with_predecessors(new, &old));
         let has_passed = |new: &LocalContainer| {
-            !new.is_stand_in && !self.record().unfinished.contains_key(&new.service)
+            !new.is_stand_in
+                && !self
+                    .release_record_mut()
+                    .unfinished
+                    .contains_key(&new.service)
         };
         let returns = !old.is_empty() && !successors.iter().any(has_passed);
         if returns {
-            self.discard(&successors).await?;
-            self.restore(&old).await?;
+            self.drain_and_remove(&successors).await?;
+            self.restore_predecessors(&old).await?;
         }
-        self.record().unfinished.remove(name);
+        self.release_record_mut().unfinished.remove(name);
         Ok(returns.then(|| format!("rolled back: {name} is running again")))
     }
 
@@ -297,7 +316,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Puts predecessors back into service, whether they are drained, stopped or removed.
-    async fn restore(&self, old: &[Predecessor]) -> Result<(), Error> {
+    async fn restore_predecessors(&self, old: &[Predecessor]) -> Result<(), Error> {
         let (drained, stopped): (Vec<_>, Vec<_>) =
             old.iter().cloned().partition(Predecessor::is_running);
         for predecessor in &drained {
@@ -306,21 +325,21 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if stopped.is_empty() {
             return Ok(());
         }
-        let mut started = self.restart(&stopped).await?;
+        let mut started = self.restart_predecessors(&stopped).await?;
         // The service was already failing before the deploy, so waiting for it would only delay the
         // others.
         if self.baseline(&started[0].service).await.was_failing() {
             return self.resume_traffic(&started).await;
         }
         match self
-            .await_health(&started, RestartTolerance::None, self.deadline())
+            .await_health(&started, RestartTolerance::None, self.health_deadline())
             .await
         {
             Ok(_) => {}
             Err(error) if error.exit == Exit::Unhealthy => {
                 self.warn(&format!("{error}; recreating the container from its image"));
                 started = self.restart_from_image(stopped, &started).await?;
-                self.await_health(&started, RestartTolerance::Restarts, self.deadline())
+                self.await_health(&started, RestartTolerance::Restarts, self.health_deadline())
                     .await?;
             }
             Err(error) => return Err(error),
@@ -332,20 +351,23 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn resume_traffic(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         for container in containers {
             self.end_own_drain(container).await?;
-            self.end_holds(&[&container.service]).await?;
+            self.end_traffic_holds(&[&container.service]).await?;
         }
         Ok(())
     }
 
     /// Starts predecessors, and returns their containers.
-    async fn restart(&self, stopped: &[Predecessor]) -> Result<Vec<LocalContainer>, Error> {
+    async fn restart_predecessors(
+        &self,
+        stopped: &[Predecessor],
+    ) -> Result<Vec<LocalContainer>, Error> {
         let (mut returned, mut started) = (BTreeMap::new(), Vec::new());
         for Predecessor {
             container,
             snapshot,
         } in stopped
         {
-            self.begin(
+            self.begin_action(
                 &progress_label_of(slice::from_ref(container)),
                 &format!("restore {}", container.name),
             );
@@ -361,7 +383,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.engine.start(&id).await?;
             started.push(self.engine.inspect(&id).await?);
         }
-        self.begin(&progress_label_of(&started), "wait until healthy");
+        self.begin_action(&progress_label_of(&started), "wait until healthy");
         Ok(started)
     }
 
@@ -376,16 +398,20 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         for predecessor in &mut stopped {
             let snapshot = match predecessor.snapshot.take() {
                 Some(snapshot) => snapshot,
-                None => self.save(&predecessor.container).await?,
+                None => self.save_snapshot(&predecessor.container).await?,
             };
             predecessor.snapshot = Some(snapshot.without_files());
         }
-        self.discard(failed).await?;
-        self.restart(&stopped).await
+        self.drain_and_remove(failed).await?;
+        self.restart_predecessors(&stopped).await
     }
 
-    pub(super) fn with_outcome(&self, error: Error, undone: Result<String, Error>) -> Error {
-        self.end(ActionOutcome::from_result(&undone));
+    pub(super) fn add_rollback_outcome(
+        &self,
+        error: Error,
+        undone: Result<String, Error>,
+    ) -> Error {
+        self.end_action(ActionOutcome::from_result(&undone));
         match undone {
             Ok(outcome) => error.with_outcome(&outcome),
             Err(second) => error.fix(format!(

@@ -16,7 +16,7 @@ use super::task::{POLL_INTERVAL, Task};
 use crate::{
     deploy::{
         effects::{Agent, Engine, is_agent_unavailable},
-        release::{names_of, progress_label_of},
+        release::{format_container_names, progress_label_of},
     },
     project::LocalContainer,
 };
@@ -24,22 +24,22 @@ use crate::{
 /// Time for all hosts to confirm a route or a drain.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to retry while the agent is unreachable, as during a restart.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// Drain timeout for connections to a service's last instance. It is short because they may be
 /// idle, and new connections wait meanwhile.
-const LAST_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(1);
+const LAST_INSTANCE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Drain timeout for HTTP responses that the last instance has begun. Event streams and WebSockets
 /// never finish.
-const LAST_RESPONSES_TIMEOUT: Duration = Duration::from_secs(5);
+const LAST_INSTANCE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum drain timeout for the last instance's pending requests. New requests wait at most 30 s,
 /// and the next container must also start within that time.
-const LAST_REQUESTS_TIMEOUT_MAX: Duration = Duration::from_secs(20);
+const LAST_INSTANCE_REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 /// The longest drain timeout for open calls that the agent accepts.
-const CALLS_TIMEOUT_MAX: Duration = Duration::from_secs(300);
+const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Extra lifetime of a drain. Drains expire on their own, since this command may be killed.
-const DRAIN_MARGIN: Duration = Duration::from_secs(30);
+const DRAIN_EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 /// Interval at which traffic holds and deploy locks are renewed, so that they do not expire.
-const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Takes containers out of the routes of all hosts, and lets their open calls end.
@@ -49,9 +49,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if containers.is_empty() || self.release.plan.cluster.is_guest {
             return Ok(());
         }
-        self.begin(
+        self.begin_action(
             &progress_label_of(&containers),
-            &format!("drain {}", names_of(&containers)),
+            &format!("drain {}", format_container_names(&containers)),
         );
         let drains = containers
             .iter()
@@ -72,30 +72,32 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .iter()
             .any(|other| !is_drained(other) && self.can_take_over(other));
         let mut idle = grace_period.min(if has_substitute {
-            CALLS_TIMEOUT_MAX
+            DRAIN_TIMEOUT_MAX
         } else if container.is_http {
-            LAST_RESPONSES_TIMEOUT
+            LAST_INSTANCE_RESPONSE_TIMEOUT
         } else {
-            LAST_CONNECTIONS_TIMEOUT
+            LAST_INSTANCE_CONNECTION_TIMEOUT
         });
-        let timeout = CONFIRMATION_TIMEOUT + idle + grace_period + DRAIN_MARGIN;
+        let timeout = CONFIRMATION_TIMEOUT + idle + grace_period + DRAIN_EXPIRY_MARGIN;
         let drain = |idle| {
             self.agent
                 .drain(&container.id, timeout, CONFIRMATION_TIMEOUT, idle)
         };
-        let mut commanded = match self.retry(|| drain(idle)).await {
+        let mut commanded = match self.retry_agent_request(|| drain(idle)).await {
             // The container is not an instance, so no host routes to it.
             Err(error) if error.is_not_found() => return Ok(()),
             response => response?,
         };
         let unconfirmed = commanded.applied.take().unwrap_or_default().unconfirmed;
         while unconfirmed.is_empty()
-            && idle < grace_period.min(LAST_REQUESTS_TIMEOUT_MAX)
+            && idle < grace_period.min(LAST_INSTANCE_REQUEST_TIMEOUT_MAX)
             && commanded.connections.is_some_and(|count| count > 0)
             && self.has_unanswered_requests(container).await
         {
-            commanded = self.retry(|| drain(LAST_CONNECTIONS_TIMEOUT)).await?;
-            idle += LAST_CONNECTIONS_TIMEOUT;
+            commanded = self
+                .retry_agent_request(|| drain(LAST_INSTANCE_CONNECTION_TIMEOUT))
+                .await?;
+            idle += LAST_INSTANCE_CONNECTION_TIMEOUT;
         }
         let name = &container.name;
 
@@ -125,7 +127,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn has_unanswered_requests(&self, container: &LocalContainer) -> bool {
         let calls = self
             .agent
-            .calls(&self.release.qualified(&container.service))
+            .call_stats(&self.release.qualified_name(&container.service))
             .await
             .unwrap_or_default();
         calls
@@ -137,7 +139,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if !container.has_labels || self.release.plan.cluster.is_guest {
             return Ok(());
         }
-        ignore_not_found(self.retry(|| self.agent.undrain(&container.id)).await)
+        ignore_not_found(
+            self.retry_agent_request(|| self.agent.undrain(&container.id))
+                .await,
+        )
     }
 
     /// Undrains a container, unless an operator drained it before this run.
@@ -162,14 +167,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         earlier: &[LocalContainer],
         task: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        let outcome = self.with_holds(services, earlier, task).await?;
-        self.end_holds(services).await?;
+        let outcome = self
+            .with_traffic_held_and_kept(services, earlier, task)
+            .await?;
+        self.end_traffic_holds(services).await?;
         Ok(outcome)
     }
 
     /// Like [`Task::with_traffic_held`], but keeps withholding traffic after `task` succeeds, for
     /// the next step.
-    pub(super) async fn with_holds<T>(
+    pub(super) async fn with_traffic_held_and_kept<T>(
         &self,
         services: &[&str],
         earlier: &[LocalContainer],
@@ -181,11 +188,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .collect();
         let hold = async || {
             for service in self.announced_names(services) {
-                self.agent.hold(&service, &earlier).await?;
+                self.agent.hold_traffic(&service, &earlier).await?;
             }
             Ok(())
         };
-        match self.retry(&hold).await {
+        match self.retry_agent_request(&hold).await {
             Err(error) if error.is_not_found() => self.warn(
                 "new containers get traffic before they are verified, because the agent is older \
                  than this command; restart the agent to upgrade it",
@@ -195,9 +202,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         with_renewal(hold, task).await
     }
 
-    pub(super) async fn end_holds(&self, services: &[&str]) -> Result<(), Error> {
+    pub(super) async fn end_traffic_holds(&self, services: &[&str]) -> Result<(), Error> {
         for service in self.announced_names(services) {
-            ignore_not_found(self.retry(|| self.agent.end_hold(&service)).await)?;
+            ignore_not_found(
+                self.retry_agent_request(|| self.agent.end_hold(&service))
+                    .await,
+            )?;
         }
         Ok(())
     }
@@ -207,7 +217,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let announced = services
             .iter()
             .filter(|name| self.release.is_announced(name));
-        announced.map(|name| self.release.qualified(name)).collect()
+        announced
+            .map(|name| self.release.qualified_name(name))
+            .collect()
     }
 
     /// Whether the container is announced to the cluster. One started by plain Compose is not, even
@@ -224,7 +236,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 && (self.must_pass_check(container) || !self.listens_nowhere(container))
         });
         if !containers.is_empty() {
-            self.begin(
+            self.begin_action(
                 &progress_label_of(&containers),
                 "wait until all hosts route to it",
             );
@@ -245,8 +257,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.warn(&format!("{name} {reason}"));
             return Ok(());
         }
-        let wait = || self.agent.wait(&container.id, CONFIRMATION_TIMEOUT);
-        let waited = self.retry(wait).await?;
+        let wait = || {
+            self.agent
+                .wait_until_routed(&container.id, CONFIRMATION_TIMEOUT)
+        };
+        let waited = self.retry_agent_request(wait).await?;
         if !waited.unconfirmed.is_empty() {
             let problem = Problem::failed(
                 "deploy",
@@ -305,8 +320,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if self.release.plan.cluster.is_guest {
             return task.await;
         }
-        let name = self.release.qualified(service);
-        self.begin(service, "acquire the deploy lock");
+        let name = self.release.qualified_name(service);
+        self.begin_action(service, "acquire the deploy lock");
         self.await_lock(&name).await?;
         let outcome = with_renewal(
             async || self.agent.acquire_lock(&name).await.map(drop),
@@ -320,17 +335,19 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Acquires the deploy lock. Waits without a timeout while another host holds it, as for a job.
     async fn await_lock(&self, name: &str) -> Result<(), Error> {
-        let mut deadline = Instant::now() + RESTART_TIMEOUT;
+        let mut deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
         let granted = async || {
-            let turn = self.retry(|| self.agent.acquire_lock(name)).await?;
+            let turn = self
+                .retry_agent_request(|| self.agent.acquire_lock(name))
+                .await?;
             let reason = turn.reason.unwrap_or_default();
             match turn.outcome {
                 TurnOutcome::Granted => return Ok(Some(())),
-                TurnOutcome::Held => deadline = Instant::now() + RESTART_TIMEOUT,
+                TurnOutcome::Held => deadline = Instant::now() + AGENT_RESTART_TIMEOUT,
                 _ if Instant::now() < deadline => {}
                 _ => return Err(Error::msg(reason)),
             }
-            self.detail(&reason);
+            self.show_detail(&reason);
             Ok(None)
         };
         self.wait_until(POLL_INTERVAL, granted).await
@@ -358,18 +375,20 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error> {
-        self.agent.instances(&self.release.qualified(service)).await
+        self.agent
+            .instances(&self.release.qualified_name(service))
+            .await
     }
 
     /// Retries a request while the agent is unreachable or busy.
-    pub(super) async fn retry<T>(
+    pub(super) async fn retry_agent_request<T>(
         &self,
         request: impl AsyncFn() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let deadline = Instant::now() + RESTART_TIMEOUT;
+        let deadline = Instant::now() + AGENT_RESTART_TIMEOUT;
         let answer = async || match request().await {
             Err(error) if is_agent_unavailable(&error) && Instant::now() < deadline => {
-                self.detail(&error.to_string());
+                self.show_detail(&error.to_string());
                 Ok(None)
             }
             outcome => outcome.map(Some),
@@ -391,7 +410,10 @@ async fn with_renewal<T>(
         outcome
     };
     let renewals = async {
-        while timeout(RENEW_INTERVAL, ended.notified()).await.is_err() {
+        while timeout(LEASE_RENEW_INTERVAL, ended.notified())
+            .await
+            .is_err()
+        {
             // Ignore errors: the task reports an unresponsive agent, and the agent reports a lost
             // lock.
             let _ = renew().await;
@@ -424,7 +446,7 @@ fn reason_without_route(own: &Instance, all: &[Instance]) -> Option<&'static str
             "gets no traffic from other hosts: the agent on its host has no gossip key to encrypt \
              it",
         )
-    } else if own.claims().next().is_some() && all.iter().any(has_other_mode) {
+    } else if own.ports_with_service_port().next().is_some() && all.iter().any(has_other_mode) {
         Some(
             "has a new ProxyMode, and gets traffic on its service ports once all instances with \
              the old mode have stopped",

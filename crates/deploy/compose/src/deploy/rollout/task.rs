@@ -59,15 +59,15 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         self.rollout.changes.borrow_mut()
     }
 
-    pub(super) fn begin(&self, subject: &str, action: &str) {
+    pub(super) fn begin_action(&self, subject: &str, action: &str) {
         self.rollout.progress.begin(self.number, subject, action);
     }
 
-    pub(super) fn detail(&self, detail: &str) {
+    pub(super) fn show_detail(&self, detail: &str) {
         self.rollout.progress.detail(self.number, detail);
     }
 
-    pub(super) fn end(&self, ending: ActionOutcome<'_>) {
+    pub(super) fn end_action(&self, ending: ActionOutcome<'_>) {
         self.rollout.progress.end(self.number, ending);
     }
 
@@ -83,7 +83,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     /// Reports a failed optional action as a warning.
     pub(super) fn warn_if_failed(&self, outcome: Result<(), Error>) {
         if let Err(error) = outcome {
-            self.end(ActionOutcome::Failed);
+            self.end_action(ActionOutcome::Failed);
             self.warn(&error.to_string());
         }
     }
@@ -115,7 +115,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     }
 
     pub(super) fn begin_rollback(&self) {
-        self.end(ActionOutcome::Failed);
+        self.end_action(ActionOutcome::Failed);
         self.phase.set(Phase::RollingBack);
     }
 
@@ -133,7 +133,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     }
 
     /// The present state of these containers.
-    pub(super) async fn refresh(
+    pub(super) async fn reinspect_containers(
         &self,
         containers: &[LocalContainer],
     ) -> Result<Vec<LocalContainer>, Error> {

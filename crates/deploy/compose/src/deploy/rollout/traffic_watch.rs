@@ -13,16 +13,16 @@ use crate::{
         effects::{ActionOutcome, Agent, Engine, InstanceCallStats},
         release::progress_label_of,
     },
-    output::{NO_REQUESTS, WATCH_CALLS},
+    output::{NO_REQUESTS_REASON, WATCH_CALLS_ACTION},
     project::LocalContainer,
-    rules::verification::{EVIDENCE_TIMEOUT, ErrorRateVerdict, describe_calls, sum_calls},
+    rules::verification::{ErrorRateVerdict, MORE_CALLS_TIMEOUT, describe_calls, sum_calls},
 };
 
 /// Maximum interval between queries to all hosts for their call counts.
 const STATS_POLL_INTERVAL: Duration = Duration::from_millis(1250);
 /// How much higher than the old instances' error rate a new instance's must be to fail the deploy.
 /// A service may already be failing, and the deploy that fixes it must pass.
-const ERROR_SHARE_MARGIN: f64 = 0.25;
+const ERROR_RATE_MARGIN: f64 = 0.25;
 
 /// Call counts of the watched containers so far.
 #[derive(Default)]
@@ -37,29 +37,29 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn watch_calls(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut callable = containers.to_vec();
         callable.retain(|container| !container.is_stand_in && !self.listens_nowhere(container));
-        let time = self.watch_time(&callable) / 2;
+        let time = self.watch_period(&callable) / 2;
         if time.is_zero() {
             return Ok(());
         }
-        self.begin(&progress_label_of(&callable), WATCH_CALLS);
+        self.begin_action(&progress_label_of(&callable), WATCH_CALLS_ACTION);
         let until = Instant::now() + time;
         let peers = self
             .agent
-            .compare(&self.release.project.name, true)
+            .compare_with_desired_state(&self.release.project.name, true)
             .await
             .unwrap_or_default();
         let count = async || {
             let tally = self.evaluate_calls(&callable, &peers).await?;
-            self.detail(tally.inconclusive_reason.as_deref().unwrap_or_default());
+            self.show_detail(tally.inconclusive_reason.as_deref().unwrap_or_default());
             let end = if tally.inconclusive_reason.is_some() {
-                until + EVIDENCE_TIMEOUT
+                until + MORE_CALLS_TIMEOUT
             } else {
                 until
             };
             Ok((Instant::now() >= end).then_some(tally))
         };
         let tally = self
-            .while_running(
+            .fail_on_container_exit(
                 containers,
                 self.wait_until(STATS_POLL_INTERVAL.min(time), count),
             )
@@ -69,14 +69,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .any(|container| !container.published.is_empty());
         let is_direct = callable.iter().any(|container| container.is_direct);
         let doubt = tally.inconclusive_reason.or_else(|| match tally.total {
-            0 if is_direct => Some(format!("{NO_REQUESTS}; SidecarDirect bypasses sidecar")),
-            0 if is_published => Some(format!(
-                "{NO_REQUESTS}; those to a published port bypass sidecar"
+            0 if is_direct => Some(format!(
+                "{NO_REQUESTS_REASON}; SidecarDirect bypasses sidecar"
             )),
-            0 => Some(NO_REQUESTS.to_owned()),
+            0 if is_published => Some(format!(
+                "{NO_REQUESTS_REASON}; those to a published port bypass sidecar"
+            )),
+            0 => Some(NO_REQUESTS_REASON.to_owned()),
             _ => None,
         });
-        self.end(
+        self.end_action(
             doubt
                 .as_deref()
                 .map_or(ActionOutcome::Done, ActionOutcome::Inconclusive),
@@ -95,7 +97,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             // Without call stats, only the health checks decide.
             let instances = self
                 .agent
-                .calls(&self.release.qualified(name))
+                .call_stats(&self.release.qualified_name(name))
                 .await
                 .unwrap_or_default();
             let is_watched = |id: &str| of_service.iter().any(|new| new.id == id);
@@ -146,7 +148,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 /// may be left from a failed deploy.
 fn error_limit(old: &[&InstanceCallStats]) -> f64 {
     let shares = old.iter().filter_map(|instance| instance.error_share);
-    shares.min_by(f64::total_cmp).unwrap_or_default() + ERROR_SHARE_MARGIN
+    shares.min_by(f64::total_cmp).unwrap_or_default() + ERROR_RATE_MARGIN
 }
 
 #[cfg(test)]

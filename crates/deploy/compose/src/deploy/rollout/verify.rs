@@ -18,7 +18,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn report_event(&self, event: DeployEvent) {
         if self.rollout.is_tracked {
             let _ = self
-                .retry(|| self.agent.report_event(&self.release.project.name, &event))
+                .retry_agent_request(|| self.agent.report_event(&self.release.project.name, &event))
                 .await;
         }
     }
@@ -41,13 +41,18 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn baseline(&self, service: &str) -> Baseline {
         let mut statuses = Vec::new();
         if self.rollout.is_tracked {
-            let compared = self.agent.compare(&self.release.project.name, false).await;
+            let compared = self
+                .agent
+                .compare_with_desired_state(&self.release.project.name, false)
+                .await;
             statuses = compared.unwrap_or_default();
         }
         let own = statuses.into_iter().find(|own| own.service == service);
         match own.map(|own| own.baseline) {
             Some(baseline) if !matches!(baseline.behaviour, Behaviour::Other(_)) => baseline,
-            _ if self.record().predecessors(service).is_empty() => Behaviour::Absent.into(),
+            _ if self.release_record_mut().predecessors(service).is_empty() => {
+                Behaviour::Absent.into()
+            }
             _ => Baseline {
                 is_replaced: true,
                 ..Behaviour::Steady.into()
@@ -57,10 +62,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Finishes a run whose steps have all succeeded. A stage of `sidecar up` skips the final
     /// check, because `up` checks all hosts itself.
-    pub(super) async fn conclude(&self) -> Result<(), Error> {
+    pub(super) async fn finish_successful_run(&self) -> Result<(), Error> {
         let Some(stage) = self.changes().stage.clone() else {
             self.report_event(DeployEvent::Finished).await;
-            self.verify(VerificationScope::All).await?;
+            self.verify_stable(VerificationScope::All).await?;
             self.report_event(DeployEvent::Succeeded {
                 covers_all_hosts: false,
             })
@@ -81,7 +86,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 
     /// Checks that the services in `scope` are still stable. Prints nothing if they are.
-    pub(super) async fn verify(&self, scope: VerificationScope<'_>) -> Result<(), Error> {
+    pub(super) async fn verify_stable(&self, scope: VerificationScope<'_>) -> Result<(), Error> {
         let asks_peers = matches!(scope, VerificationScope::Peers(_));
         if !self.rollout.is_tracked || (asks_peers && self.changes().stage.is_none()) {
             return Ok(());
@@ -89,27 +94,30 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let mut verification = Verification::new(scope, self.changes().options.timeout);
         let (began, mut is_waiting) = (Instant::now(), false);
         let verdict = async || {
-            let compare = || self.agent.compare(&self.release.project.name, asks_peers);
-            let mut statuses = self.retry(compare).await?;
+            let compare = || {
+                self.agent
+                    .compare_with_desired_state(&self.release.project.name, asks_peers)
+            };
+            let mut statuses = self.retry_agent_request(compare).await?;
             statuses
                 .retain(|status| !asks_peers || status.host != self.release.plan.cluster.hostname);
             let Some(doubt) = verification.evaluate(&statuses, began.elapsed())? else {
                 return Ok(Some(statuses));
             };
             if !std::mem::replace(&mut is_waiting, true) {
-                self.begin(
+                self.begin_action(
                     &doubt.status.service,
                     &format!("wait until it is stable on {}", doubt.status.host),
                 );
             }
-            self.detail(&doubt.reason);
+            self.show_detail(&doubt.reason);
             Ok(None)
         };
-        self.end(ActionOutcome::Done);
+        self.end_action(ActionOutcome::Done);
         let statuses = Box::pin(self.wait_until(verification::VERIFY_INTERVAL, verdict)).await?;
-        self.end(ActionOutcome::Done);
+        self.end_action(ActionOutcome::Done);
         if matches!(scope, VerificationScope::All) {
-            for (warning, container) in verification::warnings(&statuses) {
+            for (warning, container) in verification::restart_warnings(&statuses) {
                 self.show_log(container.id, container.name).await;
                 self.warn(&warning.to_string());
             }
@@ -132,7 +140,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .await
             .is_ok();
         if is_noted && self.changes().stage.is_none() {
-            let statuses = self.agent.compare(project, false).await.unwrap_or_default();
+            let statuses = self
+                .agent
+                .compare_with_desired_state(project, false)
+                .await
+                .unwrap_or_default();
             for container in add_other_failures(&mut error, &statuses) {
                 self.show_log(container.id, container.name).await;
             }

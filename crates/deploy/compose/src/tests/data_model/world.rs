@@ -10,8 +10,8 @@ use super::*;
 use crate::{
     data::{
         data_warnings::find_warnings,
-        homes::{accept_copies, new_homes},
-        local::{current_records, record_mounts},
+        homes::{new_homes, record_forced_copies},
+        local::{current_mount_records, record_mounts},
     },
     engine::{store, volumes},
     options::Stage,
@@ -254,7 +254,7 @@ impl ClusterModel {
     /// Copies the data mount that the old host reports. A move neither replaces files, nor chooses
     /// between two sources.
     fn move_data(&mut self, old: &Plan<'_>, target: usize) -> bool {
-        let mut records = current_records(old, self.name);
+        let mut records = current_mount_records(old, self.name);
         records.retain(|record| record.path == "/data");
         if records
             .iter()
@@ -311,7 +311,7 @@ impl ClusterModel {
             return Err(check.id.code);
         }
         self.has_warned = names_database && !find_warnings(&plan).is_empty();
-        accept_copies(&mut plan);
+        record_forced_copies(&mut plan);
         record_mounts(&mut plan);
         for (_, reason) in new_homes(&plan) {
             self.decide(host, reason);

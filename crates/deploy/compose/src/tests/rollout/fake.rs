@@ -309,7 +309,7 @@ impl Engine for Fake<'_> {
         self.call("inspect").await?.get(id).cloned()
     }
 
-    fn listeners(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>> {
+    fn listening_sockets(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>> {
         let ports: &[u16] = match (container.service.as_str(), image(container)) {
             ("worker", _) => &[],
             (_, HANGS) => &[9404],
@@ -324,7 +324,7 @@ impl Engine for Fake<'_> {
         LastRun::default()
     }
 
-    async fn last_lines(&self, _: &str) -> Vec<String> {
+    async fn last_log_lines(&self, _: &str) -> Vec<String> {
         Vec::new()
     }
 
@@ -458,7 +458,7 @@ impl Engine for Fake<'_> {
         self.world.borrow_mut().placeholders.remove(&address);
     }
 
-    async fn prepare_forwarders(&self) -> Result<(), Error> {
+    async fn ensure_forwarder_image(&self) -> Result<(), Error> {
         self.call("prepare_forwarders").await.map(drop)
     }
 
@@ -473,7 +473,7 @@ impl Engine for Fake<'_> {
         })
     }
 
-    fn change_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error> {
+    fn update_mounted_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error> {
         let changes = services.iter().map(|name| ((*name).to_owned(), event));
         self.world.borrow_mut().files.extend(changes);
         Ok(())
@@ -492,8 +492,8 @@ impl Agent for Fake<'_> {
         Ok(instances)
     }
 
-    async fn check(&self, id: &str) -> Result<AgentCheck, Error> {
-        let listeners = self.listeners(self.call("check").await?.get(id)?);
+    async fn health_check_result(&self, id: &str) -> Result<AgentCheck, Error> {
+        let listeners = self.listening_sockets(self.call("check").await?.get(id)?);
         Ok(if listeners.unwrap_or_default().is_empty() {
             AgentCheck::Fails("refused".into())
         } else {
@@ -502,7 +502,7 @@ impl Agent for Fake<'_> {
     }
 
     /// Injects no fault, since a failing release would pass without these stats.
-    async fn calls(&self, _: &str) -> Result<Vec<InstanceCallStats>, Error> {
+    async fn call_stats(&self, _: &str) -> Result<Vec<InstanceCallStats>, Error> {
         let world = self.world.borrow();
         // One call per second, so the watch ends before the second call.
         let count = 1 + self.began.elapsed().as_secs();
@@ -544,8 +544,8 @@ impl Agent for Fake<'_> {
         Ok(())
     }
 
-    async fn wait(&self, id: &str, _: Duration) -> Result<Waited, Error> {
-        let passes = matches!(self.check(id).await?, AgentCheck::Passes);
+    async fn wait_until_routed(&self, id: &str, _: Duration) -> Result<Waited, Error> {
+        let passes = matches!(self.health_check_result(id).await?, AgentCheck::Passes);
         Ok(Waited {
             outcome: if passes {
                 WaitOutcome::Confirmed
@@ -559,7 +559,7 @@ impl Agent for Fake<'_> {
         })
     }
 
-    async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error> {
+    async fn hold_traffic(&self, service: &str, except: &[&str]) -> Result<(), Error> {
         let exempt = except.iter().map(ToString::to_string).collect();
         self.call("hold")
             .await?
@@ -577,7 +577,11 @@ impl Agent for Fake<'_> {
         Ok(())
     }
 
-    async fn compare(&self, _: &str, asks_peers: bool) -> Result<Vec<ServiceStatus>, Error> {
+    async fn compare_with_desired_state(
+        &self,
+        _: &str,
+        asks_peers: bool,
+    ) -> Result<Vec<ServiceStatus>, Error> {
         let fails_at = self.call("compare").await?.peer_fails_at;
         let has_failed = asks_peers && fails_at.is_some_and(|at| at < self.calls.borrow().len());
         let failed = |service: &String| ServiceStatus {

@@ -172,7 +172,7 @@ fn reader_of_moving_data_gets_no_copy_and_starts_after_the_move() {
     let mut hosts = with_reader(1, 1);
     hosts[1].work.actions.push(("proxy".into(), Action::Start));
     let plan = data_plan(&hosts, true);
-    let steps = schedule::steps(&hosts, &plan.moves, &UpOptions::default());
+    let steps = schedule::schedule_steps(&hosts, &plan.moves, &UpOptions::default());
     let [RunStep::Release(preparation), RunStep::Move(_), ..] = &steps[..] else {
         panic!("{steps:?}");
     };

@@ -6,7 +6,7 @@ use super::*;
 use crate::{
     messages::{Container, DiskUsage, MountDigest, PlannedBackup, ProtocolRevision, ServiceImage},
     plan::{
-        moves::{self, Location, Move, Storage},
+        moves::{self, MountLocation, Move, Storage},
         rollback::FailedRun,
     },
 };
@@ -37,7 +37,7 @@ pub(super) fn separate_disks(used_bytes: u64) -> Disks {
 }
 
 impl Storage for Disks {
-    fn measure(&mut self, location: Location<'_>) -> Result<DiskUsage, Error> {
+    fn measure(&mut self, location: MountLocation<'_>) -> Result<DiskUsage, Error> {
         Ok(if location.host == 0 {
             extent(3_000_000)
         } else {
@@ -45,11 +45,11 @@ impl Storage for Disks {
         })
     }
 
-    fn digest(&mut self, location: Location<'_>) -> Option<MountDigest> {
+    fn digest(&mut self, location: MountLocation<'_>) -> Option<MountDigest> {
         self.digests[location.host].clone()
     }
 
-    fn is_shared(&mut self, _: Location<'_>, _: Location<'_>) -> Option<bool> {
+    fn is_shared(&mut self, _: MountLocation<'_>, _: MountLocation<'_>) -> Option<bool> {
         self.is_shared
     }
 }
@@ -173,7 +173,7 @@ fn two_moves(is_unmanaged: bool) -> (Vec<Host>, Vec<RunStep>) {
     });
     hosts[0].work.actions.push(("web".into(), Action::Replace));
     let (planned, _) = plan(&hosts, separate_disks(0));
-    let steps = schedule::steps(&hosts, &planned, &UpOptions::default());
+    let steps = schedule::schedule_steps(&hosts, &planned, &UpOptions::default());
     (hosts, steps)
 }
 

@@ -16,7 +16,7 @@ use crate::{
     messages::{HostFiles, MountInput},
     name,
     plan::{self, variables},
-    project::{Checkout, References, Settings},
+    project::{Checkout, ComposeReferences, Settings},
     run::comparison::MountComparison,
     transport::login_error,
 };
@@ -106,7 +106,7 @@ fn ssh() -> String {
         .map(|(title, destination, code, stderr)| {
             let problem = login_error::explain(destination, Some(code), stderr);
             assert_eq!(
-                problem.advice().contains("--skip"),
+                problem.remedy_with_command().contains("--skip"),
                 title.starts_with("host is"),
                 "{title}"
             );
@@ -141,7 +141,7 @@ fn settings() -> String {
     texts
         .map(|text| {
             let settings = Settings::parse("sidecar.yaml", text);
-            let unknown = settings.unknown_services(&["web", "db"]);
+            let unknown = settings.unknown_service_errors(&["web", "db"]);
             section(
                 &format!("sidecar.yaml: {text:?}"),
                 [settings.errors, unknown].concat(),
@@ -182,7 +182,7 @@ fn placements() -> String {
         ),
         section(
             "Placement: an unlisted service",
-            placement::check_names(&hosts, &settings("hosts: {a: []}"), &options),
+            placement::check_service_names(&hosts, &settings("hosts: {a: []}"), &options),
         ),
         section(
             "Placement: an unlisted host",
@@ -223,7 +223,7 @@ fn upload(checkout: &Checkout, existing: &str, has_git: bool) -> Vec<Problem> {
     let root = home.path().join("shop");
     fs::create_dir_all(root.join(existing).parent().unwrap()).unwrap();
     fs::write(root.join(existing), "from the host").unwrap();
-    let mut manifest = checkout.manifest().unwrap();
+    let mut manifest = checkout.build_manifest().unwrap();
     for entry in &mut manifest.entries {
         entry.is_declared |= has_git;
     }
@@ -245,7 +245,7 @@ fn files() -> String {
     let hosts = shop(|hosts| hosts[0].teardown.services.push("blog".into()));
     let comparison = MountComparison {
         checkout,
-        manifest: &checkout.manifest().unwrap(),
+        manifest: &checkout.build_manifest().unwrap(),
         options: &UpOptions::default(),
     };
     let input = MountInput {
@@ -294,7 +294,7 @@ fn shell_variables() -> String {
         ("TAG", None),
         ("TOKEN", Some(String::new())),
     ];
-    let mut references = References::default();
+    let mut references = ComposeReferences::default();
     references.used_variables.insert("PORT".into());
     let shell = Environment(shell.map(|(name, value)| (name.to_owned(), value)).into());
     section(

@@ -1,7 +1,7 @@
 use compose::files::Environment;
 
 use super::*;
-use crate::plan::versions::{VersionInputs, Versions};
+use crate::plan::versions::{VersionComparison, VersionInputs};
 
 /// One host, where `TAG` selects the image of `web`, and `PG` that of the stateful `db`.
 struct Site {
@@ -27,7 +27,7 @@ impl Site {
     }
 
     /// Runs a successful deploy. Commits are in alphabetical order.
-    fn up(&mut self, commit: &str, shell: &[(&str, &str)]) -> Versions {
+    fn up(&mut self, commit: &str, shell: &[(&str, &str)]) -> VersionComparison {
         let history = &mut self.host.image_history;
         let mut environment = Environment::default();
         for &(name, value) in shell {
@@ -53,7 +53,7 @@ impl Site {
             .into(),
             is_behind: &|other| commit < other,
         };
-        let versions = run.versions();
+        let versions = run.compare_with_past_deploys();
         self.host
             .image_history
             .deploys
@@ -64,7 +64,7 @@ impl Site {
     fn advice(&mut self, commit: &str, shell: &[(&str, &str)]) -> String {
         self.up(commit, shell)
             .mismatch
-            .map(|warning| warning.advice())
+            .map(|warning| warning.remedy_with_command())
             .unwrap_or_default()
     }
 }

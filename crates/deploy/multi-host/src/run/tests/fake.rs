@@ -480,7 +480,7 @@ impl Connection for FakeConnection {
         answer.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
-    fn input(&self) -> Arc<dyn InputCloser> {
+    fn input_closer(&self) -> Arc<dyn InputCloser> {
         Arc::new(self.clone())
     }
 }

@@ -24,7 +24,9 @@ impl Rig {
             now: Timestamp::EPOCH,
             members: 2,
         };
-        homes.decide("shop/db", Some("b"), occasion).unwrap();
+        homes
+            .record_decision("shop/db", Some("b"), occasion)
+            .unwrap();
         let mut view = View::empty("a", "lab");
         view.is_routing = true;
         Arc::make_mut(&mut view.host).homes = Arc::new(homes);
@@ -124,7 +126,7 @@ fn silent_grantor_delays_no_unrelated_lock() {
 #[test]
 fn requests_during_a_round_wait_for_its_end_and_are_bounded() {
     let mut rig = Rig::new();
-    let attempts = (0..=REQUESTS_MAX).map(|_| rig.attempt("shop/migrate", "shop/db"));
+    let attempts = (0..=QUEUED_REQUESTS_MAX).map(|_| rig.attempt("shop/migrate", "shop/db"));
     let _waiting: Vec<_> = attempts.collect();
     assert_eq!(rig.questions.len(), 1);
     for _ in ["grant", "renewal"] {
@@ -152,8 +154,8 @@ fn lock_of_the_previous_agent_is_released_once_its_job_had_time_to_start() {
     rig.seen.jobs.existing.insert("blog/build".to_owned());
     rig.holding.handle_jobs(&rig.seen);
     assert_eq!(rig.pass(Duration::ZERO), []);
-    assert_eq!(rig.pass(IDLE_INTERVAL), [unlock("blog/build")]);
-    assert_eq!(rig.pass(IDLE_INTERVAL), []);
+    assert_eq!(rig.pass(IDLE_JOB_SCAN_INTERVAL), [unlock("blog/build")]);
+    assert_eq!(rig.pass(IDLE_JOB_SCAN_INTERVAL), []);
 }
 
 #[test]

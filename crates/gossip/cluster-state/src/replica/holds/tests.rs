@@ -67,7 +67,7 @@ fn held_instance_serves_when_no_other_can_and_then_goes_on() {
     for end in [Unhealthy, Draining] {
         let mut replica = holding();
         let mut copy = web("b", "copy", Alive);
-        copy.traits.set_data();
+        copy.traits.set_has_data();
         replica.merge_remote(copy, now(100));
         replica.merge_remote(web("c", "other", Alive), now(100));
         find(&mut replica, "old", end);

@@ -66,7 +66,7 @@ fn inquire(
     supports: fn(&str) -> bool,
     now: Instant,
 ) {
-    let peers = AckPeers::all(snapshot, &subject, supports);
+    let peers = AckPeers::from_members(snapshot, &subject, supports);
     route_acks.start_query(number, subject, 30 * SECOND, "us", peers, now);
 }
 

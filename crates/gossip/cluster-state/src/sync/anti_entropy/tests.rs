@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::super::short_status_message::StatusUpdate;
 use super::{
-    TableComparison::{Differ, NotCompared, Same},
+    MemberTableComparison::{Differ, NotCompared, Same},
     *,
 };
 use crate::{
@@ -88,7 +88,8 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
     let mut cost = Cost::default();
     let opening = opening_message(one.snapshot(), clock(), Some(1));
     cost.of(vec![opening.clone()]);
-    let reply = brief_reply(other.snapshot(), &opening, clock(), 1).expect("a brief opening");
+    let reply = reply_without_member_table(other.snapshot(), &opening, clock(), 1)
+        .expect("a brief opening");
     let (head, _) = Message::decode(&reply).expect("valid message");
     assert_eq!(head.from, other.hostname());
     let digest = match cost.of(vec![reply]).remove(0) {
@@ -99,7 +100,7 @@ fn exchange(one: &mut Replica, other: &mut Replica, mut lost: impl FnMut() -> bo
         } => digest,
         reply => panic!("{reply:?}"),
     };
-    let buckets = one.snapshot().digest.differences(&digest);
+    let buckets = one.snapshot().digest.differing_buckets(&digest);
     let first = respond_to_digest(one.snapshot(), &buckets, clock());
     // The receiver, and the message.
     let mut in_transit: Vec<(bool, Message)> = Vec::new();
@@ -152,7 +153,7 @@ fn equal_catalogs_exchange_a_few_dozen_bytes() {
 }
 
 /// Decodes a reply: whether the records are the same, and the comparison of the member tables.
-fn verdict(reply: &Bytes) -> (bool, TableComparison) {
+fn verdict(reply: &Bytes) -> (bool, MemberTableComparison) {
     match Message::decode(reply) {
         Ok((_, Message::Same { members })) => (true, members),
         Ok((_, Message::Digest { members, .. })) => (false, members),
@@ -170,7 +171,8 @@ fn records_and_member_tables_are_compared_separately() {
         let ours = other.snapshot();
         for (members, compared) in [(7, Same), (8, Differ)] {
             let opening = opening_message(one.snapshot(), clock(), Some(7));
-            let reply = brief_reply(ours, &opening, clock(), members).expect("a brief opening");
+            let reply = reply_without_member_table(ours, &opening, clock(), members)
+                .expect("a brief opening");
             assert_eq!(verdict(&reply), (same, compared));
         }
         // Tables that are sent are not compared, and the reply to a table contains the responder's.
@@ -180,7 +182,10 @@ fn records_and_member_tables_are_compared_separately() {
             assert_eq!(verdict(&response), (same, NotCompared));
         }
         let with_table = opening_message(one.snapshot(), clock(), None);
-        assert_eq!(brief_reply(ours, &with_table, clock(), 7), None);
+        assert_eq!(
+            reply_without_member_table(ours, &with_table, clock(), 7),
+            None
+        );
     }
     let ours = one.snapshot();
     for other in [
@@ -189,7 +194,11 @@ fn records_and_member_tables_are_compared_separately() {
         Bytes::from_static(b"\xd1R1234567"),
         Message::Same { members: Differ }.encode(&head()),
     ] {
-        assert_eq!(brief_reply(ours, &other, clock(), 7), None, "{other:?}");
+        assert_eq!(
+            reply_without_member_table(ours, &other, clock(), 7),
+            None,
+            "{other:?}"
+        );
     }
 }
 
@@ -238,7 +247,7 @@ fn one_difference_transfers_one_bucket() {
     receive(&mut one, record("h0", 8, 151, Unhealthy));
     let cost = exchange(&mut one, &mut other, || false);
     assert_eq!(root(&one), root(&other));
-    let whole = json::encode_replica(one.snapshot()).len();
+    let whole = json::encode_push_pull_state(one.snapshot()).len();
     assert!(cost.bytes < 16_384 && whole > 1_000_000, "{cost:?} {whole}");
 }
 
@@ -271,11 +280,14 @@ fn reconnecting_hosts_send_only_changed_hosts() {
         }
     }
     receive(&mut one, record("h2", 2, 170, Unhealthy));
-    let differing = one.snapshot().digest.differences(&other.snapshot().digest);
+    let differing = one
+        .snapshot()
+        .digest
+        .differing_buckets(&other.snapshot().digest);
     assert!(differing.len() > 900);
     let cost = exchange(&mut one, &mut other, || false);
     // Only the records of the one host with changes are sent.
-    let whole = json::encode_replica(one.snapshot()).len();
+    let whole = json::encode_push_pull_state(one.snapshot()).len();
     assert!(cost.bytes < whole, "{cost:?}: {whole} for two hosts");
     // Now both learn that the other hosts are alive, and exchange the changes.
     for replica in [&mut one, &mut other] {
@@ -295,7 +307,7 @@ fn greeting_is_a_state_for_go_and_a_root_for_agents() {
     let read = |text| json::decode_state(text).map(|records| records.len());
     // The hello contains no records of other hosts.
     assert_eq!(read(text.as_bytes()).ok(), Some(0));
-    let plain = json::encode_replica(one.snapshot());
+    let plain = json::encode_push_pull_state(one.snapshot());
 
     let response = reply(other.snapshot(), &greeting, clock());
     assert_eq!(verdict(&response), (true, NotCompared));
@@ -312,7 +324,11 @@ fn greeting_is_a_state_for_go_and_a_root_for_agents() {
         text.replace("\"}", "=\"}"),
     ] {
         let whole = reply(other.snapshot(), &almost.clone().into(), clock());
-        assert_eq!(whole, json::encode_replica(other.snapshot()), "{almost}");
+        assert_eq!(
+            whole,
+            json::encode_push_pull_state(other.snapshot()),
+            "{almost}"
+        );
     }
 }
 
@@ -357,7 +373,7 @@ fn go_sidecar_receives_the_whole_state() {
     let one = agent("one");
     for theirs in [r#"{"Servers":{}}"#, ""] {
         let response = reply(one.snapshot(), &theirs.into(), clock());
-        assert_eq!(response, json::encode_replica(one.snapshot()));
+        assert_eq!(response, json::encode_push_pull_state(one.snapshot()));
     }
 }
 
@@ -402,7 +418,7 @@ fn malformed_messages_are_rejected() {
         (b'H', b"123456789012345"),
         (b'W', b"1234567"),
     ] {
-        let bad = Bytes::from([&[MAGIC, kind], head, body].concat());
+        let bad = Bytes::from([&[MAGIC_BYTE, kind], head, body].concat());
         assert!(Message::decode(&bad).is_err(), "{bad:?}");
     }
     for bad in [&b"{}"[..], b"\xd1A\x02\xff\xff12345678[]", b"\xd1A\xffh0"] {
@@ -470,7 +486,7 @@ proptest! {
 #[test]
 fn clocks_beyond_the_calendar_round_trip() {
     for micros in [i64::MIN, i64::MAX] {
-        let bytes = [&[MAGIC, b'S', 0][..], &micros.to_le_bytes(), &[0]].concat();
+        let bytes = [&[MAGIC_BYTE, b'S', 0][..], &micros.to_le_bytes(), &[0]].concat();
         let (head, message) = Message::decode(&bytes.into()).expect("well formed");
         let again = Message::decode(&message.encode(&head));
         assert_eq!(again, Ok((head, message)));
@@ -484,7 +500,7 @@ proptest! {
         kind in prop::sample::select(b"RSDOAHWCKUX".to_vec()),
         body in prop::collection::vec(any::<u8>(), 0..300),
     ) {
-        let bytes = Bytes::from([&[MAGIC, kind], &body[..]].concat());
+        let bytes = Bytes::from([&[MAGIC_BYTE, kind], &body[..]].concat());
         if let Ok((head, message)) = Message::decode(&bytes) {
             let again = message.encode(&head);
             prop_assert_eq!(Message::decode(&again).ok(), Some((head, message)));
@@ -509,7 +525,7 @@ fn confirmation_request_encoding_is_stable() {
     ] {
         let message = confirm_request(7, is_routed, &[]);
         let expected = [
-            &[MAGIC, kind, 1, b'a'][..],
+            &[MAGIC_BYTE, kind, 1, b'a'][..],
             &[0; 8],
             &7_u64.to_le_bytes(),
             flag,

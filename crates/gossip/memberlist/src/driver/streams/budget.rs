@@ -9,11 +9,11 @@ use super::StreamError;
 use crate::wire::DECOMPRESSED_STREAM_BYTES_MAX;
 
 /// Memory for all streams and for their data that the application has not released yet, in KiB.
-const BUDGET_KIB: usize = 128 * 1024;
+const MEMORY_BUDGET_KIB: usize = 128 * 1024;
 /// Memory for decoding, in KiB: two copies of the largest message, one inflated and one parsed.
-pub(super) const DECODING_KIB: usize = 2 * DECOMPRESSED_STREAM_BYTES_MAX / 1024;
+pub(super) const DECODING_BUDGET_KIB: usize = 2 * DECOMPRESSED_STREAM_BYTES_MAX / 1024;
 /// Part of the budget for received data; the rest is for decoding messages.
-pub(super) const RECEIVED_KIB: usize = BUDGET_KIB - DECODING_KIB;
+pub(super) const RECEIVE_BUDGET_KIB: usize = MEMORY_BUDGET_KIB - DECODING_BUDGET_KIB;
 
 /// Memory that a stream has reserved from the shared budget; released when dropped.
 pub(super) struct Reservation(OwnedSemaphorePermit);

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use crate::driver::decode_errors;
-use crate::node::{MergeError, OtherCluster};
+use crate::node::{MergeError, OtherClusterError};
 use crate::wire::{SealError, WireError, error::EncryptionProblem};
 
 /// Error of a failed exchange with one peer. Nothing changed; a retry helps once the cause is gone.
@@ -56,7 +56,7 @@ impl JoinError {
     }
 
     /// Whether the cause may be that the two nodes have no common gossip key.
-    pub fn suggests_other_keys(&self) -> bool {
+    pub fn suggests_key_mismatch(&self) -> bool {
         use JoinErrorKind::{Encryption, NoAnswer, Plaintext, Refused};
         matches!(self.kind, Encryption | Plaintext | Refused | NoAnswer)
     }
@@ -93,7 +93,7 @@ pub(in crate::driver) enum StreamError {
     #[error(transparent)]
     Merge(#[from] MergeError),
     #[error(transparent)]
-    OtherCluster(#[from] OtherCluster),
+    OtherCluster(#[from] OtherClusterError),
     #[error("this is the address of this node itself")]
     Ourselves,
     #[error("stream memory used up")]
@@ -154,12 +154,12 @@ impl StreamError {
     }
 
     /// Returns the stable name under which this error is counted.
-    pub(in crate::driver) fn label(&self) -> &'static str {
+    pub(in crate::driver) fn counter_name(&self) -> &'static str {
         match self {
             Self::Connect(_) | Self::Io(_) => "stream_io",
             Self::Timeout(..) => "stream_timeout",
             Self::NoAnswer => "stream_no_answer",
-            Self::Wire(error) => decode_errors::kind(error),
+            Self::Wire(error) => decode_errors::error_kind(error),
             Self::Unexpected(_) => "stream_unexpected",
             Self::Refused(_) => "stream_refused",
             Self::Seal(_) => "seal",

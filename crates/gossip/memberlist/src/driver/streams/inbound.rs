@@ -131,7 +131,7 @@ impl Streams {
         stream: &mut TcpStream,
         error: &WireError,
     ) -> Result<(), StreamError> {
-        let Some(reason) = error.reply() else {
+        let Some(reason) = error.error_reply_text() else {
             return Ok(());
         };
         let reply = StreamMessage::Error(reason.to_owned());
@@ -198,7 +198,7 @@ impl Streams {
         reply_reservation.grow_to(ours.len())?;
         self.write(stream, &ours).await?;
         drop((ours, reply_reservation));
-        self.merge(remote, join, reserved).await?;
+        self.merge_remote_state(remote, join, reserved).await?;
         self.stats.update(|stats| stats.exchanges_in += 1);
         Ok(())
     }

@@ -18,7 +18,7 @@ use super::Streams;
 use crate::driver::sockets;
 
 /// Maximum number of incoming connections, in total and per address.
-pub(super) const INBOUND_MAX: usize = 256;
+pub(super) const INBOUND_CONNECTIONS_MAX: usize = 256;
 const INBOUND_PER_ADDRESS_MAX: usize = 16;
 /// Maximum number of connections on a shared port that may wait `FIRST_BYTE_TIMEOUT` for their
 /// first byte. A connection that sends nothing in time is treated as gossip.
@@ -26,7 +26,7 @@ const AWAITING_FIRST_BYTE_MAX: usize = 512;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// First byte of a TLS connection. No gossip stream starts with it, since those start with a
 /// message type or the label marker.
-const TLS_HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 /// First byte of an [`AppConnection`]. No gossip stream begins with it either.
 pub const APP_CONNECTION_MARK: u8 = b'S';
 /// Initial backoff after a failed accept. Doubles each time, up to one second.
@@ -99,7 +99,7 @@ pub(in crate::driver) async fn accept(
             Ok((stream, peer)) => {
                 pause = ACCEPT_BACKOFF;
                 is_logged = false;
-                let peer = sockets::canonical(peer);
+                let peer = sockets::canonical_addr(peer);
                 if !streams.config.allows_ip(peer.ip()) {
                     streams.stats.update(|stats| stats.streams_not_allowed += 1);
                     continue;
@@ -112,11 +112,11 @@ pub(in crate::driver) async fn accept(
                 };
                 let (streams, turn) = (streams.clone(), silent.clone().try_acquire_owned().ok());
                 tasks.spawn(cancel.clone().run_until_cancelled_owned(async move {
-                    match first_byte(&stream, turn).await {
-                        TLS_HANDSHAKE => streams.hand_to_app(&entrances.tls_tx, Some(stream)),
+                    match peek_first_byte(&stream, turn).await {
+                        TLS_HANDSHAKE_BYTE => streams.hand_to_app(&entrances.tls_tx, Some(stream)),
                         APP_CONNECTION_MARK => {
                             let connection = streams
-                                .admit(peer)
+                                .try_acquire_permit(peer)
                                 .map(|turn| AppConnection { stream, turn });
                             streams.hand_to_app(&entrances.connections_tx, connection);
                         }
@@ -141,7 +141,7 @@ pub(in crate::driver) async fn accept(
 
 /// Peeks at a connection's first byte; returns 0 if none arrives in time. Without the permit
 /// `turn`, it waits only briefly.
-async fn first_byte(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> u8 {
+async fn peek_first_byte(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> u8 {
     let patience = turn.as_ref().map_or(ACCEPT_BACKOFF, |_| FIRST_BYTE_TIMEOUT);
     let mut first = [0];
     // An error appears again in the next read.
@@ -167,7 +167,7 @@ impl Streams {
         stream: TcpStream,
         peer: SocketAddr,
     ) -> Option<impl Future<Output = ()> + use<>> {
-        let Some(admitted) = self.admit(peer) else {
+        let Some(admitted) = self.try_acquire_permit(peer) else {
             self.stats.update(|stats| stats.streams_refused += 1);
             return None;
         };
@@ -181,7 +181,7 @@ impl Streams {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn admit(self: &Arc<Self>, peer: SocketAddr) -> Option<ConnectionPermit> {
+    fn try_acquire_permit(self: &Arc<Self>, peer: SocketAddr) -> Option<ConnectionPermit> {
         let permit = self.inbound.clone().try_acquire_owned().ok()?;
         let address = peer.ip().to_canonical();
         let mut connections_by_ip = self.connections_by_ip();

@@ -109,7 +109,7 @@ impl Streams {
             core.node.admit_reply(now, to, &remote).map(|()| remote)
         };
         let remote = self.core.call(admit).await??;
-        self.merge(remote, join, reserved).await
+        self.merge_remote_state(remote, join, reserved).await
     }
 
     /// Sends a query to a node's application. The response is not merged. With `is_secret`, the
@@ -131,7 +131,7 @@ impl Streams {
         Ok(with_reservation(remote.user_state, reserved))
     }
 
-    /// See [`Handle::fetch`](crate::Handle::fetch).
+    /// See [`Handle::fetch_state`](crate::Handle::fetch_state).
     pub(in crate::driver) async fn fetch(
         &self,
         to: SocketAddr,
@@ -149,7 +149,7 @@ impl Streams {
         }
         let copy = move |core: &mut CoreTask, now| {
             core.node.admit_reply(now, to, &remote)?;
-            let digest = core.node.copy_table(now, remote.nodes);
+            let digest = core.node.apply_fetched_table(now, remote.nodes);
             // Deliver the membership events first: the application must know the members before it
             // gets their state.
             core.deliver_events();

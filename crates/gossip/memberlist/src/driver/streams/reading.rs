@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::budget::{DECODING_KIB, Reservation};
+use super::budget::{DECODING_BUDGET_KIB, Reservation};
 use super::{StreamError, Streams};
 use crate::wire::message::{PushNode, StreamMessage};
 use crate::wire::{
@@ -20,16 +20,16 @@ use crate::wire::{
 const CONCURRENT_DECODES_MAX: usize = 2;
 /// Maximum LZW decompression ratio. A 12-bit code expands to fewer than 4096 bytes, and shorter
 /// codes to fewer still.
-const INFLATION_MAX: usize = 4096 * 8 / 12 + 1;
+const DECOMPRESSION_RATIO_MAX: usize = 4096 * 8 / 12 + 1;
 /// Messages up to this size are decoded immediately on the current thread; most pings are that
 /// short.
-const SHORT_BYTES: usize = 512;
+const INLINE_DECODE_BYTES_MAX: usize = 512;
 /// Size of the read buffer.
-const READ_BYTES: usize = 16 * 1024;
+const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Maximum temporary memory for decoding a message of `bytes`.
-fn decoding_bytes(bytes: usize) -> usize {
-    let inflated = bytes.saturating_mul(INFLATION_MAX);
+fn decoding_memory_bytes(bytes: usize) -> usize {
+    let inflated = bytes.saturating_mul(DECOMPRESSION_RATIO_MAX);
     2 * inflated.min(DECOMPRESSED_STREAM_BYTES_MAX)
 }
 
@@ -44,13 +44,13 @@ impl DecodeLimiter {
     pub(super) fn new() -> Self {
         Self {
             slots: Arc::new(Semaphore::new(CONCURRENT_DECODES_MAX)),
-            memory: Arc::new(Semaphore::new(DECODING_KIB)),
+            memory: Arc::new(Semaphore::new(DECODING_BUDGET_KIB)),
         }
     }
 
     /// Waits for a decoding slot and the memory for a message of `bytes`.
     async fn acquire(&self, bytes: usize) -> Result<[OwnedSemaphorePermit; 2], StreamError> {
-        let kib = u32::try_from(decoding_bytes(bytes).div_ceil(1024)).unwrap_or(u32::MAX);
+        let kib = u32::try_from(decoding_memory_bytes(bytes).div_ceil(1024)).unwrap_or(u32::MAX);
         let slot = self.slots.clone().acquire_owned().await;
         let memory = self.memory.clone().acquire_many_owned(kib).await;
         match (slot, memory) {
@@ -78,11 +78,11 @@ struct MessageReader {
 
 impl MessageReader {
     /// Returns how many of the next `available` bytes can be decoded without much work.
-    fn cheap_prefix(&self, available: usize) -> usize {
-        if self.fed < SHORT_BYTES {
-            return available.min(SHORT_BYTES - self.fed);
+    fn cheaply_decodable_len(&self, available: usize) -> usize {
+        if self.fed < INLINE_DECODE_BYTES_MAX {
+            return available.min(INLINE_DECODE_BYTES_MAX - self.fed);
         }
-        match self.decoder.missing_to_open() {
+        match self.decoder.bytes_until_slow_decode() {
             Some(missing) if missing <= available => 0,
             _ => available,
         }
@@ -95,7 +95,7 @@ impl MessageReader {
         match self.decoder.feed(bytes)? {
             StreamProgress::NeedMore => Ok(None),
             StreamProgress::Complete(message) => {
-                self.reserved.resize(bytes_held(&message))?;
+                self.reserved.resize(message_memory_bytes(&message))?;
                 Ok(Some(message))
             }
         }
@@ -123,11 +123,11 @@ impl Streams {
         self.with_timeout("reading", async {
             let filter = self.config.cluster_filter();
             let mut reader = MessageReader {
-                decoder: StreamDecoder::enveloped(filter, envelope, side),
+                decoder: StreamDecoder::with_envelope(filter, envelope, side),
                 reserved: Reservation::new(&self.budget),
                 fed: 0,
             };
-            let mut buffer = vec![0; READ_BYTES];
+            let mut buffer = vec![0; READ_BUFFER_BYTES];
             loop {
                 let length = stream.read(&mut buffer).await?;
                 if length == 0 {
@@ -139,7 +139,7 @@ impl Streams {
                     let message;
                     (reader, message, bytes) = self.feed(reader, bytes).await?;
                     if let Some(message) = message {
-                        self.count_skipped(&reader.decoder);
+                        self.count_skipped_entries(&reader.decoder);
                         return Ok(ReceivedMessage {
                             message,
                             protection: reader.decoder.encryption(),
@@ -162,10 +162,10 @@ impl Streams {
         let total = reader.fed + bytes.len();
         // Covers the received bytes and their decoded form.
         reader.reserved.grow_to(2 * total)?;
-        let cheap_prefix = reader.cheap_prefix(bytes.len());
+        let cheap_prefix = reader.cheaply_decodable_len(bytes.len());
         if cheap_prefix > 0 {
-            if reader.fed < SHORT_BYTES {
-                let short = decoding_bytes(reader.fed + cheap_prefix);
+            if reader.fed < INLINE_DECODE_BYTES_MAX {
+                let short = decoding_memory_bytes(reader.fed + cheap_prefix);
                 reader.reserved.grow_to(2 * total + short)?;
             }
             let (now, later) = bytes.split_at(cheap_prefix);
@@ -186,7 +186,7 @@ impl Streams {
         opened.await.map_err(|_| StreamError::Stopped)?
     }
 
-    fn count_skipped(&self, decoder: &StreamDecoder) {
+    fn count_skipped_entries(&self, decoder: &StreamDecoder) {
         if let Some(error) = decoder.first_skipped_entry() {
             let skipped = decoder.skipped_entries();
             tracing::debug!(skipped, first = %error, "entries of a state exchange");
@@ -197,7 +197,7 @@ impl Streams {
 }
 
 /// Approximate memory use of a message, in bytes.
-fn bytes_held(message: &StreamMessage) -> usize {
+fn message_memory_bytes(message: &StreamMessage) -> usize {
     match message {
         StreamMessage::PushPull(table) => {
             let entry = |node: &PushNode| size_of::<PushNode>() + node.name.len() + node.meta.len();
@@ -243,6 +243,6 @@ mod tests {
             .into_stream(&mut inflated)
             .decode_all(&bytes[..]);
         let ratio = inflated.len() / bytes.len();
-        assert!((2000..INFLATION_MAX).contains(&ratio), "{ratio}");
+        assert!((2000..DECOMPRESSION_RATIO_MAX).contains(&ratio), "{ratio}");
     }
 }

@@ -15,7 +15,10 @@ fn detached_node_leaves_and_is_silent_until_it_attaches() {
     let mut bench = detached();
     let leave = Message::Dead(FailureReport::leave("us", 2));
     assert_eq!(receivers(&bench.transmits(), &leave).len(), 2);
-    assert_eq!(bench.node.table_for_copy().nodes[0].state, NodeState::Left);
+    assert_eq!(
+        bench.node.push_pull_for_detached_peer().nodes[0].state,
+        NodeState::Left
+    );
     bench.broadcast("record");
     bench.receive(&Message::Ping(Ping::new(1, "us".to_owned())));
     bench.merge(vec![push_node(9, 1, NodeState::Alive)]);
@@ -33,10 +36,10 @@ fn copy_of_a_table_has_its_members_and_its_digest() {
     let mut member = TestNode::only(|config| config.name = "other".to_owned());
     member.fill(2);
     member.announce(alive(4, 7));
-    let mut rows = member.node.push_pull(false).nodes;
+    let mut rows = member.node.local_push_pull_state(false).nodes;
     rows.push(push_node(3, 1, NodeState::Dead));
     let mut bench = detached();
-    let digest = bench.node.copy_table(bench.now, rows);
+    let digest = bench.node.apply_fetched_table(bench.now, rows);
     assert_eq!(digest, member.node.table_digest());
     let changes = bench.events().into_iter().map(|event| match event {
         Event::Joined(member) | Event::Left(member) => {
@@ -59,8 +62,8 @@ fn attached_node_takes_new_members_from_a_table_and_no_deaths() {
         push_node(3, 1, NodeState::Dead),
         push_node(4, 1, NodeState::Alive),
     ];
-    let digest = bench.node.copy_table(bench.now, rows.clone());
-    assert_eq!(digest, detached().node.copy_table(bench.now, rows));
+    let digest = bench.node.apply_fetched_table(bench.now, rows.clone());
+    assert_eq!(digest, detached().node.apply_fetched_table(bench.now, rows));
     let events = bench.events();
     assert!(
         matches!(&events[..], [Event::Joined(member)] if member.name == "n4"),
@@ -75,7 +78,7 @@ fn detached_node_remembers_the_nodes_that_leave_or_call() {
         push_node(2, 1, NodeState::Alive),
         push_node(4, 1, NodeState::Left),
     ];
-    bench.node.copy_table(bench.now, rows);
+    bench.node.apply_fetched_table(bench.now, rows);
     bench.merge(vec![push_node(5, 1, NodeState::Alive)]);
     let lost = bench.node.lost_members(bench.now);
     let lost = Vec::from_iter(lost.iter().map(|lost| (&*lost.name, lost.has_left)));

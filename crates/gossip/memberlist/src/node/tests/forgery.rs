@@ -72,7 +72,7 @@ fn forged_members_are_reaped_at_the_usual_rate() {
     assert_eq!(bench.node.members().len(), 1001);
     assert_eq!(bench.events().len(), 1000);
     let (mut seconds, mut most) = (0, 0);
-    while bench.node.push_pull(false).nodes.len() > 1 {
+    while bench.node.local_push_pull_state(false).nodes.len() > 1 {
         seconds += 1;
         assert!(seconds < 7200, "{} left", bench.node.members().len());
         bench.advance(1000 * MS);
@@ -105,7 +105,11 @@ fn at_most_256_reaped_members_are_contacted() {
         bench.receive(&dead(&member.node, 1, "n3"));
     }
     bench.advance(500 * MS);
-    assert_eq!(bench.node.push_pull(false).nodes.len(), 1, "reaped");
+    assert_eq!(
+        bench.node.local_push_pull_state(false).nodes.len(),
+        1,
+        "reaped"
+    );
     bench.requests();
     let mut tried = BTreeSet::new();
     for _ in 0..1500 {

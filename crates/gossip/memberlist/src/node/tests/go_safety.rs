@@ -80,7 +80,7 @@ fn check_output(bench: &mut TestNode) {
             }
         }
     }
-    let table = bench.node.push_pull(false);
+    let table = bench.node.local_push_pull_state(false);
     for node in &table.nodes {
         check_address(&node.name, node.addr);
         let is_refutable = node.incarnation < u32::MAX;

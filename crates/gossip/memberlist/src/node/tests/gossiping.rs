@@ -1,6 +1,6 @@
 //! Broadcasts, rounds, leaving and state exchanges.
 
-use super::super::gossip::EAGER_MAX;
+use super::super::gossip::EAGER_BROADCASTS_MAX;
 use super::super::sync::push_pull_scale;
 use super::*;
 use crate::wire::{Key, Keyring};
@@ -84,7 +84,7 @@ fn repeated_accusations_queue_one_refutation() {
         bench.receive(&suspect("us", incarnation, "n9"));
     }
     assert_eq!(bench.node.counters().refutations, 4999);
-    assert_eq!(bench.node.eager.len(), EAGER_MAX);
+    assert_eq!(bench.node.eager.len(), EAGER_BROADCASTS_MAX);
     assert_eq!(bench.node.membership_queue_len(), 1);
 }
 

@@ -11,7 +11,7 @@ fn longest() -> Alive {
         addr: RawIp::V16([0xfd; 16]),
         port: u16::MAX,
         meta: Bytes::from(vec![b'm'; META_BYTES_MAX]),
-        versions: Versions::OURS,
+        versions: Versions::SUPPORTED,
     }
 }
 

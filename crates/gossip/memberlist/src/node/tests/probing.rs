@@ -151,7 +151,7 @@ fn silent_target_is_probed_through_relays_and_by_stream() {
 /// received. Returns the health score after it.
 fn failed_round(count: u8, nacks: u32, score: u32) -> (TestNode, u32) {
     let mut bench = probing(count);
-    bench.node.awareness.apply(score as i32);
+    bench.node.awareness.apply_delta(score as i32);
     let (_, seq_no, _) = bench.next_ping();
     bench.advance(MS * 600);
     for _ in 0..nacks {
@@ -190,7 +190,7 @@ fn missing_nacks_raise_the_health_score() {
 #[test]
 fn poor_health_stretches_only_the_round() {
     let mut bench = probing(5);
-    bench.node.awareness.apply(3);
+    bench.node.awareness.apply_delta(3);
     let (target, _, _) = bench.next_ping();
     bench.advance(MS * 499);
     assert_eq!(without_pings_to(target, bench.transmits()), []);
@@ -224,7 +224,7 @@ fn ack_by_stream_alone_is_a_success_and_counted() {
 fn ping_that_cannot_be_sent_starts_indirect_probes_at_once() {
     let mut bench = probing(5);
     let (target, seq_no, _) = bench.next_ping();
-    bench.node.awareness.apply(2);
+    bench.node.awareness.apply_delta(2);
     bench.node.handle_send_error(bench.now, target);
     bench.node.handle_send_error(bench.now, target);
     assert_eq!(bench.transmits().len(), 3);

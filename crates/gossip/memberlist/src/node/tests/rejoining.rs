@@ -77,7 +77,9 @@ fn repeated_seeds_do_not_delay_attempts() {
 #[test]
 fn states_are_exchanged_only_with_a_node_of_the_same_name() {
     let mut bench = remembering();
-    bench.node.add_lost(bench.now, vec![lost(2, Some(SECOND))]);
+    bench
+        .node
+        .add_lost_members(bench.now, vec![lost(2, Some(SECOND))]);
     bench.step();
     let requests = bench.requests();
     let [StreamRequest::Ping { to, ping, .. }] = &requests[..] else {
@@ -113,7 +115,7 @@ fn members_that_left_are_remembered_but_not_contacted() {
     );
     let before = bench.node.lost_members(bench.now);
     let mut next = remembering();
-    next.node.add_lost(next.now, before);
+    next.node.add_lost_members(next.now, before);
     for bench in [&mut bench, &mut next] {
         let counts = contacts(bench, SECOND * 600);
         assert!(counts.contains_key(&address(3)), "{counts:?}");
@@ -128,7 +130,7 @@ fn members_that_left_are_remembered_but_not_contacted() {
 fn lone_node_contacts_earlier_members_at_once() {
     let mut bench = remembering();
     let before = vec![lost(2, None), lost(3, Some(DAY)), lost(4, Some(DAY * 4))];
-    bench.node.add_lost(bench.now, before);
+    bench.node.add_lost_members(bench.now, before);
     let counts = contacts(&mut bench, Duration::ZERO);
     assert_eq!(Vec::from_iter(counts.keys().copied()), [2, 3].map(address));
     // n2 may have left while this node was down, so it is forgotten once another member is known.

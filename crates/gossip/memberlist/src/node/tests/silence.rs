@@ -1,7 +1,7 @@
 //! Hosts that do not respond by TCP or UDP, as opposed to hosts whose agent has stopped.
 
 use super::*;
-use crate::node::neighbours::heartbeat_number;
+use crate::node::neighbours::heartbeat_seq_no;
 
 /// A node that only probes.
 fn probing(members: u8) -> TestNode {
@@ -140,7 +140,7 @@ fn neighbour_is_probed_only_if_its_own_heartbeat_is_late() {
         let mut pings = 0;
         for step in 0..1000 {
             if step % 100 == 0 {
-                bench.receive_from(address(from), &encode(&ack(heartbeat_number(name))));
+                bench.receive_from(address(from), &encode(&ack(heartbeat_seq_no(name))));
             }
             bench.advance(MS * 10);
             for (to, ping) in bench.pings() {
@@ -171,7 +171,7 @@ fn heartbeats_go_to_the_previous_name_if_it_is_an_agent() {
             for (to, parts) in bench.sent_within(MS * 10) {
                 match &parts[0] {
                     Message::Ping(ping) => bench.receive(&ack(ping.seq_no)),
-                    Message::Ack(ack) if ack.seq_no == heartbeat_number("us") => receivers.push(to),
+                    Message::Ack(ack) if ack.seq_no == heartbeat_seq_no("us") => receivers.push(to),
                     _ => {}
                 }
             }
@@ -188,7 +188,7 @@ fn gossip_to_a_member_without_udp_becomes_state_exchanges() {
     });
     bench.fill(2);
     pass(&mut bench, SECOND * 5, &[2], Some(TcpOutcome::Answered));
-    let closed = bench.node.udp_closed();
+    let closed = bench.node.tcp_only_members();
     assert_eq!(closed.len(), 1);
     assert_eq!((closed[0].name.as_str(), closed[0].is_heard), ("n2", false));
     assert_eq!(bench.node.counters().udp_closed, 1);
@@ -209,7 +209,10 @@ fn gossip_to_a_member_without_udp_becomes_state_exchanges() {
     assert_eq!(exchanges, 2, "one in half a second");
 
     bench.receive_from(address(2), &encode(&Message::Alive(alive(2, 1))));
-    assert!(bench.node.udp_closed()[0].is_heard, "one direction only");
+    assert!(
+        bench.node.tcp_only_members()[0].is_heard,
+        "one direction only"
+    );
 }
 
 #[test]
@@ -244,9 +247,9 @@ fn first_ack_by_udp_resumes_gossip() {
     });
     bench.fill(2);
     pass(&mut bench, SECOND * 5, &[2], Some(TcpOutcome::Answered));
-    assert_eq!(bench.node.udp_closed().len(), 1);
+    assert_eq!(bench.node.tcp_only_members().len(), 1);
     pass(&mut bench, SECOND * 2, &[], None);
-    assert_eq!(bench.node.udp_closed(), []);
+    assert_eq!(bench.node.tcp_only_members(), []);
     bench.broadcast("news");
     assert_eq!(receivers(&bench.transmits(), &user(b"news")), [address(2)]);
 }

@@ -187,7 +187,7 @@ fn exchange_without_a_table_brings_only_the_state() {
     odd.versions.0[..3].copy_from_slice(&[1, 1, 1]);
     bench.announce(odd);
     bench.events();
-    let own_table = bench.node.push_pull(false);
+    let own_table = bench.node.local_push_pull_state(false);
     assert!(bench.node.merge(bench.now, own_table, false).is_err());
     let before = bench.node.table_digest();
     let brief = table(false, Vec::new(), "state");

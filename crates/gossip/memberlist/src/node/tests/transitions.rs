@@ -235,7 +235,13 @@ fn mapped_address_is_equal_and_passed_on_unchanged() {
     bench.announce(announcement.clone());
     assert_eq!((bench.state("n2"), bench.events()), (Some((A, 6)), vec![]));
     let entry = table_entry(announcement.clone(), A);
-    assert!(bench.node.push_pull(false).nodes.contains(&entry));
+    assert!(
+        bench
+            .node
+            .local_push_pull_state(false)
+            .nodes
+            .contains(&entry)
+    );
     let sent = bench.sent_within(SECOND);
     assert_ne!(receivers(&sent, &Message::Alive(announcement)), []);
 }
@@ -257,7 +263,7 @@ fn left_state_is_encoded_by_profile() {
     for (profile, written) in [(Profile::GoSidecar, D), (Profile::HashiCorp, L)] {
         let mut bench = with_n2_in(L);
         bench.node.config.profile = profile;
-        let ours = bench.node.push_pull(true);
+        let ours = bench.node.local_push_pull_state(true);
         let entry = ours.nodes.iter().find(|node| node.name == "n2");
         assert_eq!(entry.expect("listed").state, written);
     }

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use super::Result;
 use crate::wire::{
     ClusterFilter,
-    error::{MsgpackProblem, StreamProblem, WireError, quote},
+    error::{MsgpackProblem, StreamProblem, WireError, quote_for_log},
     limits::NAME_BYTES_MAX,
     message::{RawIp, Versions},
     msgpack::{self, Value},
@@ -23,7 +23,7 @@ pub(super) struct Field<'a> {
 
 /// Reads the fields with these keys from the structure at the start of `input`. If a key is
 /// repeated, its last value wins.
-pub(super) fn fields<'a, const N: usize>(
+pub(super) fn read_fields<'a, const N: usize>(
     structure: &'static str,
     input: &'a [u8],
     keys: [&'static str; N],
@@ -47,12 +47,12 @@ impl<'a> Field<'a> {
         match self.value {
             None | Some(Value::Nil) => Ok(&[]),
             Some(Value::Raw(bytes)) => Ok(bytes),
-            _ => Err(self.wrong_type("a string")),
+            _ => Err(self.wrong_type_error("a string")),
         }
     }
 
     pub(super) fn text(self) -> Result<&'a str> {
-        std::str::from_utf8(self.bytes()?).map_err(|_| self.wrong_type("UTF-8 text"))
+        std::str::from_utf8(self.bytes()?).map_err(|_| self.wrong_type_error("UTF-8 text"))
     }
 
     pub(super) fn bool(self) -> Result<bool> {
@@ -60,7 +60,7 @@ impl<'a> Field<'a> {
         match self.value {
             None | Some(Value::Nil | Value::Bool(false) | Value::Unsigned(0)) => Ok(false),
             Some(Value::Bool(true) | Value::Unsigned(1)) => Ok(true),
-            _ => Err(self.wrong_type("a bool")),
+            _ => Err(self.wrong_type_error("a bool")),
         }
     }
 
@@ -72,29 +72,29 @@ impl<'a> Field<'a> {
             Some(Value::Negative(number)) => T::try_from(number).ok(),
             _ => None,
         };
-        integer.ok_or_else(|| self.wrong_type(std::any::type_name::<T>()))
+        integer.ok_or_else(|| self.wrong_type_error(std::any::type_name::<T>()))
     }
 
     /// Accepts a declared count or length between 0 and `max`.
-    pub(super) fn length(self, max: usize) -> Result<usize> {
-        length(self.key, self.integer()?, max)
+    pub(super) fn as_length(self, max: usize) -> Result<usize> {
+        check_length(self.key, self.integer()?, max)
     }
 
     pub(super) fn bytes_up_to(self, max: usize, expected: &'static str) -> Result<&'a [u8]> {
         match self.bytes()? {
-            bytes if bytes.len() > max => Err(self.invalid_size(bytes, expected)),
+            bytes if bytes.len() > max => Err(self.invalid_size_error(bytes, expected)),
             bytes => Ok(bytes),
         }
     }
 
-    pub(super) fn name(self) -> Result<&'a str> {
-        match self.name_or_empty()? {
-            "" => Err(self.invalid("empty", "a name")),
+    pub(super) fn as_node_name(self) -> Result<&'a str> {
+        match self.as_node_name_or_empty()? {
+            "" => Err(self.invalid_value_error("empty", "a name")),
             name => Ok(name),
         }
     }
 
-    pub(super) fn name_or_empty(self) -> Result<&'a str> {
+    pub(super) fn as_node_name_or_empty(self) -> Result<&'a str> {
         let name = self.text()?;
         let expected = if name.len() > NAME_BYTES_MAX {
             "at most 255 bytes"
@@ -103,12 +103,12 @@ impl<'a> Field<'a> {
         } else {
             return Ok(name);
         };
-        Err(self.invalid(quote(name.as_bytes()), expected))
+        Err(self.invalid_value_error(quote_for_log(name.as_bytes()), expected))
     }
 
     pub(super) fn ip(self) -> Result<RawIp> {
         let bytes = self.bytes()?;
-        RawIp::from_bytes(bytes).ok_or_else(|| self.invalid_size(bytes, "4 or 16 bytes"))
+        RawIp::from_bytes(bytes).ok_or_else(|| self.invalid_size_error(bytes, "4 or 16 bytes"))
     }
 
     /// Accepts an address that a node can have.
@@ -116,7 +116,7 @@ impl<'a> Field<'a> {
         let addr = self.ip()?;
         let ip = addr.ip();
         if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST {
-            return Err(self.invalid(ip, "a unicast address"));
+            return Err(self.invalid_value_error(ip, "a unicast address"));
         }
         Ok(addr)
     }
@@ -124,18 +124,18 @@ impl<'a> Field<'a> {
     pub(super) fn versions(self) -> Result<Versions> {
         let bytes = self.bytes()?;
         let Some(&six @ [minimum, maximum, current, ..]) = bytes.first_chunk::<6>() else {
-            return Err(self.invalid_size(bytes, "6 bytes"));
+            return Err(self.invalid_size_error(bytes, "6 bytes"));
         };
         if minimum == 0 || minimum > current || current > maximum {
             let expected = "1 <= minimum <= current <= maximum protocol version";
-            return Err(self.invalid(format!("{six:?}"), expected));
+            return Err(self.invalid_value_error(format!("{six:?}"), expected));
         }
         Ok(Versions(six))
     }
 
     pub(super) fn incarnation(self, is_alive: bool) -> Result<u32> {
         match self.integer()? {
-            0 if is_alive => Err(self.invalid(0, "at least 1 for a live node")),
+            0 if is_alive => Err(self.invalid_value_error(0, "at least 1 for a live node")),
             incarnation => Ok(incarnation),
         }
     }
@@ -147,12 +147,16 @@ impl<'a> Field<'a> {
             return Ok(());
         }
         let structure = self.structure;
-        let found = name.map_or_else(|| "no name".to_owned(), quote);
+        let found = name.map_or_else(|| "no name".to_owned(), quote_for_log);
         Err(WireError::ClusterMismatch { structure, found })
     }
 
     /// Builds the error for a value that has the right type but is invalid.
-    pub(super) fn invalid(self, value: impl ToString, expected: &'static str) -> WireError {
+    pub(super) fn invalid_value_error(
+        self,
+        value: impl ToString,
+        expected: &'static str,
+    ) -> WireError {
         WireError::FieldInvalid {
             structure: self.structure,
             field: self.key,
@@ -161,11 +165,11 @@ impl<'a> Field<'a> {
         }
     }
 
-    fn invalid_size(self, bytes: &[u8], expected: &'static str) -> WireError {
-        self.invalid(format!("{} bytes long", bytes.len()), expected)
+    fn invalid_size_error(self, bytes: &[u8], expected: &'static str) -> WireError {
+        self.invalid_value_error(format!("{} bytes long", bytes.len()), expected)
     }
 
-    fn wrong_type(self, expected: &'static str) -> WireError {
+    fn wrong_type_error(self, expected: &'static str) -> WireError {
         let (structure, field) = (self.structure, self.key);
         let found = self.value.unwrap_or(Value::Nil).describe();
         let problem = MsgpackProblem::Type {
@@ -178,7 +182,7 @@ impl<'a> Field<'a> {
 }
 
 /// Returns a declared count or length, if it is between 0 and `max`.
-pub(in crate::wire) fn length(field: &'static str, value: i64, max: usize) -> Result<usize> {
+pub(in crate::wire) fn check_length(field: &'static str, value: i64, max: usize) -> Result<usize> {
     let length = usize::try_from(value).ok().filter(|length| *length <= max);
     length.ok_or(WireError::Stream(StreamProblem::Length {
         field,

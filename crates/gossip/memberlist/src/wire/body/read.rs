@@ -5,11 +5,11 @@ use bytes::Bytes;
 
 use super::{
     PushPullHeader, Result,
-    field::{Field, fields},
+    field::{Field, read_fields},
 };
 use crate::wire::{
     ClusterFilter,
-    error::{CompressionProblem, WireError, quote},
+    error::{CompressionProblem, WireError, quote_for_log},
     limits::*,
     message::*,
 };
@@ -17,10 +17,10 @@ use crate::wire::{
 /// Decodes a ping. Its node name may be missing, in which case any receiver acknowledges it.
 pub(in crate::wire) fn decode_ping(input: &[u8]) -> Result<Ping<&str>> {
     let keys = ["Node", "SeqNo", "SourceAddr", "SourceNode", "SourcePort"];
-    let [node, seq_no, source @ ..] = fields("ping", input, keys)?;
+    let [node, seq_no, source @ ..] = read_fields("ping", input, keys)?;
     Ok(Ping {
         seq_no: seq_no.integer()?,
-        node: node.name_or_empty()?,
+        node: node.as_node_name_or_empty()?,
         source: decode_source(source)?,
     })
 }
@@ -36,12 +36,13 @@ pub(in crate::wire) fn decode_indirect_ping(input: &[u8]) -> Result<IndirectPing
         "SourceNode",
         "SourcePort",
     ];
-    let [nack, node, port, seq_no, target, source @ ..] = fields("indirectPingReq", input, keys)?;
+    let [nack, node, port, seq_no, target, source @ ..] =
+        read_fields("indirectPingReq", input, keys)?;
     Ok(IndirectPing {
         seq_no: seq_no.integer()?,
         target: target.ip()?,
         port: port.integer()?,
-        node: node.name()?,
+        node: node.as_node_name()?,
         nack: nack.bool()?,
         source: decode_source(source)?,
     })
@@ -49,14 +50,14 @@ pub(in crate::wire) fn decode_indirect_ping(input: &[u8]) -> Result<IndirectPing
 
 /// Returns the address to which the requester wants its ack, if it sent both an address and a port.
 /// Otherwise the ack goes to the source of the datagram.
-fn decode_source([addr, node, port]: [Field<'_>; 3]) -> Result<Option<Source<&str>>> {
-    let (node, port) = (node.name_or_empty()?, port.integer()?);
+fn decode_source([addr, node, port]: [Field<'_>; 3]) -> Result<Option<ReplyAddress<&str>>> {
+    let (node, port) = (node.as_node_name_or_empty()?, port.integer()?);
     let addr = RawIp::from_bytes(addr.bytes()?).filter(|_| port != 0);
-    Ok(addr.map(|addr| Source { addr, port, node }))
+    Ok(addr.map(|addr| ReplyAddress { addr, port, node }))
 }
 
 pub(in crate::wire) fn decode_ack(input: &[u8]) -> Result<Ack<&[u8]>> {
-    let [payload, seq_no] = fields("ackResp", input, ["Payload", "SeqNo"])?;
+    let [payload, seq_no] = read_fields("ackResp", input, ["Payload", "SeqNo"])?;
     Ok(Ack {
         seq_no: seq_no.integer()?,
         payload: payload.bytes_up_to(ACK_PAYLOAD_BYTES_MAX, "at most 512 bytes")?,
@@ -64,7 +65,7 @@ pub(in crate::wire) fn decode_ack(input: &[u8]) -> Result<Ack<&[u8]>> {
 }
 
 pub(in crate::wire) fn decode_nack(input: &[u8]) -> Result<Nack> {
-    let [seq_no] = fields("nackResp", input, ["SeqNo"])?;
+    let [seq_no] = read_fields("nackResp", input, ["SeqNo"])?;
     seq_no.integer().map(|seq_no| Nack { seq_no })
 }
 
@@ -75,12 +76,12 @@ pub(in crate::wire) fn decode_failure_report<'a>(
     filter: &ClusterFilter,
 ) -> Result<FailureReport<&'a str>> {
     let keys = ["ClusterName", "From", "Incarnation", "Node"];
-    let [cluster, from, incarnation, node] = fields(structure, input, keys)?;
+    let [cluster, from, incarnation, node] = read_fields(structure, input, keys)?;
     cluster.check_cluster(filter)?;
     Ok(FailureReport {
         incarnation: incarnation.integer()?,
-        node: node.name()?,
-        from: from.name_or_empty()?,
+        node: node.as_node_name()?,
+        from: from.as_node_name_or_empty()?,
     })
 }
 
@@ -97,11 +98,12 @@ pub(in crate::wire) fn decode_alive<'a>(
         "Port",
         "Vsn",
     ];
-    let [addr, cluster, incarnation, meta, node, port, versions] = fields("alive", input, keys)?;
+    let [addr, cluster, incarnation, meta, node, port, versions] =
+        read_fields("alive", input, keys)?;
     cluster.check_cluster(filter)?;
     Ok(Alive {
         incarnation: incarnation.incarnation(true)?,
-        node: node.name()?,
+        node: node.as_node_name()?,
         addr: addr.unicast_ip()?,
         port: port.integer()?,
         meta: meta.bytes_up_to(META_BYTES_MAX, "at most 512 bytes")?,
@@ -114,12 +116,12 @@ pub(in crate::wire) fn decode_push_pull_header(
     filter: &ClusterFilter,
 ) -> Result<PushPullHeader> {
     let keys = ["ClusterName", "Join", "Nodes", "UserStateLen"];
-    let [cluster, join, nodes, user_state] = fields("pushPullHeader", input, keys)?;
+    let [cluster, join, nodes, user_state] = read_fields("pushPullHeader", input, keys)?;
     cluster.check_cluster(filter)?;
     Ok(PushPullHeader {
         join: join.bool()?,
-        nodes: nodes.length(PUSH_NODES_MAX)?,
-        user_state_bytes: user_state.length(USER_STATE_BYTES_MAX)?,
+        nodes: nodes.as_length(PUSH_NODES_MAX)?,
+        user_state_bytes: user_state.as_length(USER_STATE_BYTES_MAX)?,
     })
 }
 
@@ -133,17 +135,18 @@ pub(in crate::wire) fn decode_push_node(input: &[u8]) -> Result<PushNode> {
         "State",
         "Vsn",
     ];
-    let [addr, incarnation, meta, name, port, state, vsn] = fields("pushNodeState", input, keys)?;
+    let [addr, incarnation, meta, name, port, state, vsn] =
+        read_fields("pushNodeState", input, keys)?;
     let state = match state.integer::<i64>()? {
         0 => NodeState::Alive,
         1 => NodeState::Suspect,
         2 => NodeState::Dead,
         3 => NodeState::Left,
-        other => return Err(state.invalid(other, "0 to 3")),
+        other => return Err(state.invalid_value_error(other, "0 to 3")),
     };
     Ok(PushNode {
         incarnation: incarnation.incarnation(state == NodeState::Alive)?,
-        name: name.name()?.to_owned(),
+        name: name.as_node_name()?.to_owned(),
         addr: addr.unicast_ip()?,
         port: port.integer()?,
         meta: Bytes::copy_from_slice(meta.bytes_up_to(META_BYTES_MAX, "at most 512 bytes")?),
@@ -154,23 +157,25 @@ pub(in crate::wire) fn decode_push_node(input: &[u8]) -> Result<PushNode> {
 
 /// Returns the length of the application message that follows on the stream, in bytes.
 pub(in crate::wire) fn decode_user_header(input: &[u8]) -> Result<usize> {
-    let [bytes] = fields("userMsgHeader", input, ["UserMsgLen"])?;
-    bytes.length(USER_MESSAGE_BYTES_MAX)
+    let [bytes] = read_fields("userMsgHeader", input, ["UserMsgLen"])?;
+    bytes.as_length(USER_MESSAGE_BYTES_MAX)
 }
 
 /// Returns the text of an error reply, without control characters.
 pub(in crate::wire) fn decode_error(input: &[u8]) -> Result<String> {
-    let [error] = fields("errResp", input, ["Error"])?;
+    let [error] = read_fields("errResp", input, ["Error"])?;
     let reason = error.text()?;
     if reason.len() > ERROR_TEXT_BYTES_MAX {
-        return Err(error.invalid(quote(reason.as_bytes()), "at most 4096 bytes"));
+        return Err(
+            error.invalid_value_error(quote_for_log(reason.as_bytes()), "at most 4096 bytes")
+        );
     }
     Ok(reason.replace(char::is_control, " "))
 }
 
 /// Returns the compressed bytes.
 pub(in crate::wire) fn decode_compress(input: &[u8]) -> Result<&[u8]> {
-    let [algorithm, data] = fields("compress", input, ["Algo", "Buf"])?;
+    let [algorithm, data] = read_fields("compress", input, ["Algo", "Buf"])?;
     match algorithm.integer()? {
         0 => data.bytes(),
         other => Err(WireError::Compression(CompressionProblem::Algorithm(other))),

@@ -4,7 +4,7 @@
 use super::{
     super::{
         message::{
-            Ack, Alive, FailureReport, IndirectPing, Nack, NodeState, Ping, PushNode, Source,
+            Ack, Alive, FailureReport, IndirectPing, Nack, NodeState, Ping, PushNode, ReplyAddress,
         },
         msgpack::Writer,
     },
@@ -13,10 +13,10 @@ use super::{
 
 pub(in crate::wire) fn encode_ping<Name: AsRef<str>>(out: &mut Vec<u8>, ping: &Ping<Name>) {
     let mut writer = Writer(out);
-    writer.map(2 + source_fields(ping.source.as_ref()));
+    writer.write_map_header(2 + source_field_count(ping.source.as_ref()));
     writer
-        .text("Node", ping.node.as_ref())
-        .unsigned("SeqNo", ping.seq_no.into());
+        .write_text_field("Node", ping.node.as_ref())
+        .write_uint_field("SeqNo", ping.seq_no.into());
     encode_source(&mut writer, ping.source.as_ref());
 }
 
@@ -25,45 +25,47 @@ pub(in crate::wire) fn encode_indirect_ping<Name: AsRef<str>>(
     ping: &IndirectPing<Name>,
 ) {
     let mut writer = Writer(out);
-    writer.map(5 + source_fields(ping.source.as_ref()));
+    writer.write_map_header(5 + source_field_count(ping.source.as_ref()));
     writer
-        .bool("Nack", ping.nack)
-        .text("Node", ping.node.as_ref());
+        .write_bool_field("Nack", ping.nack)
+        .write_text_field("Node", ping.node.as_ref());
     writer
-        .unsigned("Port", ping.port.into())
-        .unsigned("SeqNo", ping.seq_no.into());
+        .write_uint_field("Port", ping.port.into())
+        .write_uint_field("SeqNo", ping.seq_no.into());
     encode_source(&mut writer, ping.source.as_ref());
-    writer.bytes("Target", ping.target.as_bytes());
+    writer.write_bytes_field("Target", ping.target.as_bytes());
 }
 
 /// Returns the number of source fields to write. These are the only fields that Go omits when
 /// empty.
-fn source_fields<Name: AsRef<str>>(source: Option<&Source<Name>>) -> u8 {
+fn source_field_count<Name: AsRef<str>>(source: Option<&ReplyAddress<Name>>) -> u8 {
     source.map_or(0, |source| {
         1 + u8::from(!source.node.as_ref().is_empty()) + u8::from(source.port != 0)
     })
 }
 
-fn encode_source<Name: AsRef<str>>(writer: &mut Writer<'_>, source: Option<&Source<Name>>) {
+fn encode_source<Name: AsRef<str>>(writer: &mut Writer<'_>, source: Option<&ReplyAddress<Name>>) {
     let Some(source) = source else { return };
-    writer.bytes("SourceAddr", source.addr.as_bytes());
+    writer.write_bytes_field("SourceAddr", source.addr.as_bytes());
     if !source.node.as_ref().is_empty() {
-        writer.text("SourceNode", source.node.as_ref());
+        writer.write_text_field("SourceNode", source.node.as_ref());
     }
     if source.port != 0 {
-        writer.unsigned("SourcePort", source.port.into());
+        writer.write_uint_field("SourcePort", source.port.into());
     }
 }
 
 pub(in crate::wire) fn encode_ack<Octets: AsRef<[u8]>>(out: &mut Vec<u8>, ack: &Ack<Octets>) {
     Writer(out)
-        .map(2)
-        .bytes("Payload", ack.payload.as_ref())
-        .unsigned("SeqNo", ack.seq_no.into());
+        .write_map_header(2)
+        .write_bytes_field("Payload", ack.payload.as_ref())
+        .write_uint_field("SeqNo", ack.seq_no.into());
 }
 
 pub(in crate::wire) fn encode_nack(out: &mut Vec<u8>, nack: &Nack) {
-    Writer(out).map(1).unsigned("SeqNo", nack.seq_no.into());
+    Writer(out)
+        .write_map_header(1)
+        .write_uint_field("SeqNo", nack.seq_no.into());
 }
 
 pub(in crate::wire) fn encode_failure_report<Name: AsRef<str>>(
@@ -80,12 +82,12 @@ pub(in crate::wire) fn encode_failure_report<Name: AsRef<str>>(
     );
     let mut writer = Writer(out);
     writer
-        .map(4)
-        .text("ClusterName", cluster_name)
-        .text("From", from);
+        .write_map_header(4)
+        .write_text_field("ClusterName", cluster_name)
+        .write_text_field("From", from);
     writer
-        .unsigned("Incarnation", incarnation.into())
-        .text("Node", node);
+        .write_uint_field("Incarnation", incarnation.into())
+        .write_text_field("Node", node);
 }
 
 pub(in crate::wire) fn encode_alive<Name: AsRef<str>, Octets: AsRef<[u8]>>(
@@ -97,16 +99,16 @@ pub(in crate::wire) fn encode_alive<Name: AsRef<str>, Octets: AsRef<[u8]>>(
     debug_assert!(alive.incarnation > 0, "{node} alive at incarnation 0");
     let mut writer = Writer(out);
     writer
-        .map(7)
-        .bytes("Addr", alive.addr.as_bytes())
-        .text("ClusterName", cluster_name);
+        .write_map_header(7)
+        .write_bytes_field("Addr", alive.addr.as_bytes())
+        .write_text_field("ClusterName", cluster_name);
     writer
-        .unsigned("Incarnation", alive.incarnation.into())
-        .bytes("Meta", alive.meta.as_ref());
+        .write_uint_field("Incarnation", alive.incarnation.into())
+        .write_bytes_field("Meta", alive.meta.as_ref());
     writer
-        .text("Node", node)
-        .unsigned("Port", alive.port.into());
-    writer.bytes("Vsn", &alive.versions.0);
+        .write_text_field("Node", node)
+        .write_uint_field("Port", alive.port.into());
+    writer.write_bytes_field("Vsn", &alive.versions.0);
 }
 
 pub(in crate::wire) fn encode_push_pull_header(
@@ -116,11 +118,11 @@ pub(in crate::wire) fn encode_push_pull_header(
 ) {
     let mut writer = Writer(out);
     writer
-        .map(4)
-        .text("ClusterName", cluster_name)
-        .bool("Join", header.join);
-    writer.unsigned("Nodes", header.nodes as u64);
-    writer.unsigned("UserStateLen", header.user_state_bytes as u64);
+        .write_map_header(4)
+        .write_text_field("ClusterName", cluster_name)
+        .write_bool_field("Join", header.join);
+    writer.write_uint_field("Nodes", header.nodes as u64);
+    writer.write_uint_field("UserStateLen", header.user_state_bytes as u64);
 }
 
 pub(in crate::wire) fn encode_push_node(out: &mut Vec<u8>, node: &PushNode) {
@@ -136,27 +138,36 @@ pub(in crate::wire) fn encode_push_node(out: &mut Vec<u8>, node: &PushNode) {
         NodeState::Left => 3,
     };
     let mut writer = Writer(out);
-    writer.map(7).bytes("Addr", node.addr.as_bytes());
     writer
-        .unsigned("Incarnation", node.incarnation.into())
-        .bytes("Meta", &node.meta);
+        .write_map_header(7)
+        .write_bytes_field("Addr", node.addr.as_bytes());
     writer
-        .text("Name", &node.name)
-        .unsigned("Port", node.port.into())
-        .unsigned("State", state);
-    writer.bytes("Vsn", &node.versions.0);
+        .write_uint_field("Incarnation", node.incarnation.into())
+        .write_bytes_field("Meta", &node.meta);
+    writer
+        .write_text_field("Name", &node.name)
+        .write_uint_field("Port", node.port.into())
+        .write_uint_field("State", state);
+    writer.write_bytes_field("Vsn", &node.versions.0);
 }
 
 pub(in crate::wire) fn encode_user_header(out: &mut Vec<u8>, bytes: usize) {
-    Writer(out).map(1).unsigned("UserMsgLen", bytes as u64);
+    Writer(out)
+        .write_map_header(1)
+        .write_uint_field("UserMsgLen", bytes as u64);
 }
 
 pub(in crate::wire) fn encode_error(out: &mut Vec<u8>, text: &str) {
-    Writer(out).map(1).text("Error", text);
+    Writer(out)
+        .write_map_header(1)
+        .write_text_field("Error", text);
 }
 
 pub(in crate::wire) fn encode_compress(out: &mut Vec<u8>, data: &[u8]) {
-    Writer(out).map(2).unsigned("Algo", 0).bytes("Buf", data);
+    Writer(out)
+        .write_map_header(2)
+        .write_uint_field("Algo", 0)
+        .write_bytes_field("Buf", data);
 }
 
 /// Returns the overhead of a message with `data` compressed bytes: its type and the bytes that

@@ -39,7 +39,7 @@ fn seal_stream(envelope: &Envelope, message: &[u8], side: StreamSide) -> Vec<u8>
 
 /// Seals an envelope of version 0, whose plaintext is padded to whole blocks.
 fn seal_in_blocks(key: &Key, aad: &[u8], message: &[u8]) -> Vec<u8> {
-    let padding = BLOCK_BYTES - message.len() % BLOCK_BYTES;
+    let padding = PADDING_BLOCK_BYTES - message.len() % PADDING_BLOCK_BYTES;
     seal_padded(key, aad, &[message, &vec![padding as u8; padding]].concat())
 }
 
@@ -56,7 +56,7 @@ fn read(
     side: StreamSide,
     bytes: &[u8],
 ) -> Result<Option<StreamMessage>, WireError> {
-    let decoder = || StreamDecoder::enveloped(filter("default"), envelope.clone(), side);
+    let decoder = || StreamDecoder::with_envelope(filter("default"), envelope.clone(), side);
     let mut slow = decoder();
     let mut steps = bytes.iter().map(|byte| slow.feed(&[*byte]));
     let last = steps.find(|step| *step != Ok(StreamProgress::NeedMore));
@@ -179,7 +179,7 @@ fn labels_are_compared() {
             assert_eq!(refused_packet(&ours(label), cut), malformed());
             let read = read(&ours(label), StreamSide::Dialling, cut);
             let mut decoder =
-                StreamDecoder::enveloped(filter("default"), ours(label), StreamSide::Dialling);
+                StreamDecoder::with_envelope(filter("default"), ours(label), StreamSide::Dialling);
             assert_eq!(read, Ok(None), "incomplete");
             decoder.feed(cut).unwrap();
             assert!(decoder.finish_at_eof().is_err());
@@ -349,7 +349,7 @@ fn outgoing_traffic_is_plaintext_while_encryption_is_off() {
     let side = StreamSide::Dialling;
     assert_eq!(seal_stream(&envelope, &message, side), message);
     // The overhead stays reserved, so that toggling encryption does not change the packet budget.
-    assert_eq!(envelope.packet_overhead(), ENVELOPE_BYTES);
+    assert_eq!(envelope.packet_overhead(), ENVELOPE_OVERHEAD_BYTES);
 }
 
 #[test]
@@ -360,7 +360,7 @@ fn messages_without_nonce_or_above_limit_are_not_sealed() {
     let side = StreamSide::Dialling;
     let sealed = keyed.seal_stream(b"m".to_vec(), side, none);
     assert_eq!(sealed, Err(SealError::NoNonce));
-    let longest = SEALED_STREAM_BYTES_MAX - ENVELOPE_BYTES;
+    let longest = SEALED_STREAM_BYTES_MAX - ENVELOPE_OVERHEAD_BYTES;
     let nonce = || Some(NONCE);
     // The length is checked first, and encrypting this many bytes takes seconds in a debug build.
     let sealed = keyed.seal_stream(vec![8; longest], side, none);
@@ -375,7 +375,7 @@ fn declared_envelope_length_is_checked_at_once() {
     let keyed = envelope("", [counting_key(16)]);
     let head = |length: u32| {
         let mut decoder =
-            StreamDecoder::enveloped(filter("default"), keyed.clone(), StreamSide::Dialling);
+            StreamDecoder::with_envelope(filter("default"), keyed.clone(), StreamSide::Dialling);
         decoder.feed(&stream_header(length))
     };
     for (length, accepted) in [
@@ -432,7 +432,9 @@ fn only_envelope_errors_get_a_reply() {
         WireError::EmptyMessage,
     ];
     for error in replied {
-        let reply = error.reply().unwrap_or_else(|| panic!("{error:?}"));
+        let reply = error
+            .error_reply_text()
+            .unwrap_or_else(|| panic!("{error:?}"));
         assert!(!reply.contains(char::is_numeric), "{reply}");
     }
     for error in [
@@ -440,7 +442,7 @@ fn only_envelope_errors_get_a_reply() {
         WireError::Nesting,
         LabelProblem::Missing.into(),
     ] {
-        assert_eq!(error.reply(), None, "{error:?}");
+        assert_eq!(error.error_reply_text(), None, "{error:?}");
     }
 }
 

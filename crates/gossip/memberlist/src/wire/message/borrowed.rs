@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{Ack, Alive, FailureReport, IndirectPing, Message, Ping, Source};
+use super::{Ack, Alive, FailureReport, IndirectPing, Message, Ping, ReplyAddress};
 
 /// A message that owns no data.
 pub type MessageRef<'a> = Message<&'a str, &'a [u8]>;
@@ -24,9 +24,9 @@ impl MessageRef<'_> {
     }
 }
 
-impl Source<&str> {
-    fn into_owned(self) -> Source {
-        Source {
+impl ReplyAddress<&str> {
+    fn into_owned(self) -> ReplyAddress {
+        ReplyAddress {
             addr: self.addr,
             port: self.port,
             node: self.node.to_owned(),
@@ -39,7 +39,7 @@ impl Ping<&str> {
         Ping {
             seq_no: self.seq_no,
             node: self.node.to_owned(),
-            source: self.source.map(Source::into_owned),
+            source: self.source.map(ReplyAddress::into_owned),
         }
     }
 }
@@ -52,7 +52,7 @@ impl IndirectPing<&str> {
             port: self.port,
             node: self.node.to_owned(),
             nack: self.nack,
-            source: self.source.map(Source::into_owned),
+            source: self.source.map(ReplyAddress::into_owned),
         }
     }
 }

@@ -17,8 +17,8 @@ fn fields(input: &[u8]) -> Result<Vec<(&[u8], Value<'_>)>, MsgpackProblem> {
     Ok(fields)
 }
 
-fn scan(input: &[u8]) -> Result<Scan, MsgpackProblem> {
-    Scanner::structure(0).scan(input)
+fn scan(input: &[u8]) -> Result<ScanProgress, MsgpackProblem> {
+    Scanner::for_structure_at(0).scan(input)
 }
 
 /// Encodes the structure `{"k": value}`.
@@ -32,7 +32,11 @@ fn assert_reads(value: &[u8], expected: Value<'_>) {
     let input = [b"\x82\xa1k", value, b"\xa1z\x07"].concat();
     let expected = vec![(&b"k"[..], expected), (b"z", Value::Unsigned(7))];
     assert_eq!(fields(&input), Ok(expected), "{value:02x?}");
-    assert_eq!(scan(&input), Ok(Scan::End(input.len())), "{value:02x?}");
+    assert_eq!(
+        scan(&input),
+        Ok(ScanProgress::End(input.len())),
+        "{value:02x?}"
+    );
 }
 
 #[test]
@@ -48,12 +52,15 @@ fn strings_have_the_old_forms() {
     ] {
         let value = "x".repeat(length);
         let expected = [b"\xa1k", head, value.as_bytes()].concat();
-        assert_eq!(written(|out| out.text("k", &value)), expected);
+        assert_eq!(written(|out| out.write_text_field("k", &value)), expected);
         if length > 0 {
-            assert_eq!(written(|out| out.bytes("k", value.as_bytes())), expected);
+            assert_eq!(
+                written(|out| out.write_bytes_field("k", value.as_bytes())),
+                expected
+            );
         }
     }
-    assert_eq!(written(|out| out.bytes("k", b"")), b"\xa1k\xc0");
+    assert_eq!(written(|out| out.write_bytes_field("k", b"")), b"\xa1k\xc0");
 }
 
 #[test]
@@ -69,7 +76,7 @@ fn integers_are_written_shortest() {
         (u64::from(u32::MAX), &[0xce, 255, 255, 255, 255]),
         (1 << 32, &[0xcf, 0, 0, 0, 1, 0, 0, 0, 0]),
     ] {
-        let field = written(|out| out.unsigned("k", value));
+        let field = written(|out| out.write_uint_field("k", value));
         assert_eq!(field, [b"\xa1k", expected].concat());
         assert_reads(expected, Value::Unsigned(value));
     }
@@ -115,7 +122,7 @@ fn map_headers_of_every_width_and_extra_bytes_are_accepted() {
     for head in [&b"\x81"[..], b"\xde\x00\x01", b"\xdf\x00\x00\x00\x01"] {
         let input = [head, b"\xa1k\x05", b"trailing"].concat();
         assert_eq!(fields(&input), Ok(vec![(&b"k"[..], Value::Unsigned(5))]));
-        assert_eq!(scan(&input), Ok(Scan::End(head.len() + 3)));
+        assert_eq!(scan(&input), Ok(ScanProgress::End(head.len() + 3)));
     }
 }
 
@@ -194,7 +201,10 @@ fn declared_lengths_beyond_the_input_are_errors() {
             Err(MsgpackProblem::Truncated),
             "{value:02x?}"
         );
-        assert!(matches!(scan(&input), Ok(Scan::Needs(_))), "{value:02x?}");
+        assert!(
+            matches!(scan(&input), Ok(ScanProgress::Needs(_))),
+            "{value:02x?}"
+        );
     }
     // More fields declared than present.
     assert_eq!(
@@ -206,14 +216,14 @@ fn declared_lengths_beyond_the_input_are_errors() {
 #[test]
 fn scanner_resumes_where_it_stopped() {
     let input = b"\x83\xa1a\x93\x01\x02\xda\x00\x03xyz\xa1b\x81\x01\x90\xa1c\xcf\x00\x00\x00\x00\x00\x00\x00\x01";
-    let mut scanner = Scanner::structure(0);
+    let mut scanner = Scanner::for_structure_at(0);
     for end in 0..input.len() {
         match scanner.scan(&input[..end]) {
-            Ok(Scan::Needs(needed)) => assert!(needed > end && needed <= input.len()),
+            Ok(ScanProgress::Needs(needed)) => assert!(needed > end && needed <= input.len()),
             other => panic!("{other:?} after {end} bytes"),
         }
     }
-    assert_eq!(scanner.scan(input), Ok(Scan::End(input.len())));
+    assert_eq!(scanner.scan(input), Ok(ScanProgress::End(input.len())));
 }
 
 proptest! {
@@ -231,11 +241,11 @@ proptest! {
     ) {
         input[0] = 0x82;
         match (fields(&input).map(drop), scan(&input)) {
-            (Ok(()), Ok(Scan::End(end))) => {
+            (Ok(()), Ok(ScanProgress::End(end))) => {
                 prop_assert!(fields(&input[..end]).is_ok());
                 prop_assert_eq!(fields(&input[..end - 1]), Err(MsgpackProblem::Truncated));
             }
-            (Err(MsgpackProblem::Truncated), Ok(Scan::Needs(needed))) => {
+            (Err(MsgpackProblem::Truncated), Ok(ScanProgress::Needs(needed))) => {
                 prop_assert!(needed > input.len());
             }
             // The scanner does not check the types of keys.

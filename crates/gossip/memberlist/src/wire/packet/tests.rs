@@ -199,7 +199,7 @@ fn messages_of_one_datagram_are_capped() {
 #[test]
 fn builder_rejects_messages_that_peers_misread() {
     let mut builder = PacketBuilder::new();
-    assert!(builder.is_empty() && builder.bytes() == 0);
+    assert!(builder.is_empty() && builder.size_bytes() == 0);
     assert!(!builder.push(b""));
     assert!(!builder.push(&vec![8; COMPOUND_PART_BYTES_MAX + 1]));
     assert!(builder.is_empty());
@@ -207,7 +207,7 @@ fn builder_rejects_messages_that_peers_misread() {
         assert!(builder.push(b"\x08hi"));
         assert_eq!(builder.len(), count);
         let bytes = if count == 1 { 3 } else { 2 + 5 * count };
-        assert_eq!(builder.bytes(), bytes);
+        assert_eq!(builder.size_bytes(), bytes);
         assert_eq!(builder.clone().finish(false, false).len(), bytes);
     }
     assert!(!builder.push(b"\x08hi"));

@@ -13,7 +13,7 @@ use rand::RngExt as _;
 use sys::files::state_file::StateDirectory;
 
 use super::{DATABASE, FILES, LockSimulation, STEP};
-use crate::simulated_cluster::name;
+use crate::simulated_cluster::host_name;
 
 pub(super) struct HostHomes {
     file: StoredHomes,
@@ -28,7 +28,7 @@ pub(super) struct HostHomes {
 
 impl HostHomes {
     pub(super) fn new(id: HostId) -> Self {
-        let file = homes_file::load(&StateDirectory::default(), &name(id), [0; 4].into());
+        let file = homes_file::load(&StateDirectory::default(), &host_name(id), [0; 4].into());
         Self {
             table: HomesTable::new(file.clone()),
             file,
@@ -98,7 +98,7 @@ impl LockSimulation {
     }
 
     pub(super) fn decide_home(&mut self, id: HostId) {
-        let host = name(self.rng.random_range(self.hosts()));
+        let host = host_name(self.rng.random_range(self.hosts()));
         let decision = HomeDecision {
             service: FILES.to_owned(),
             host: self.rng.random_bool(0.9).then_some(host),
@@ -180,7 +180,7 @@ impl LockSimulation {
                 && own.file.homes == **own.table.homes()
                 && includes(first, &own.promised)
         };
-        first.host_of(DATABASE) == Some(&name(self.database_host))
+        first.host_of(DATABASE) == Some(&host_name(self.database_host))
             && first.host_of(FILES).is_some()
             && self.homes.iter().all(agrees)
     }

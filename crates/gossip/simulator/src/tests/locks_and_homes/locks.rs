@@ -20,7 +20,7 @@ use rand::RngExt as _;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::{DATABASE, LockSimulation, Outage, SECOND, STEP, pick};
-use crate::simulated_cluster::name;
+use crate::simulated_cluster::host_name;
 
 /// The jobs, each with the data on which it depends.
 const JOBS: [(&str, Option<&str>); 2] = [("shop/migrate", Some(DATABASE)), ("shop/assets", None)];
@@ -177,7 +177,10 @@ impl LockSimulation {
     }
 
     fn ask_grantor(&mut self, id: HostId, grantor: String, question: GrantorRequest) {
-        let peer = self.hosts().find(|peer| name(*peer) == grantor).unwrap();
+        let peer = self
+            .hosts()
+            .find(|peer| host_name(*peer) == grantor)
+            .unwrap();
         let is_member = peer == id
             || self
                 .agent(id)

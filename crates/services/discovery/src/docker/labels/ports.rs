@@ -24,19 +24,19 @@ use catalog::{Port, PortAccess, Protocol, Service};
 use docker::{Container, HostAddress, PublishedPort, without_brackets};
 
 use super::{
-    HOST_NETWORK, MappingContext, NETWORK, SERVICE_PORT, container_port, has_network_label,
-    ignored_label, is_unpublished, remedy,
+    HOST_NETWORK, MappingContext, NETWORK_LABEL, SERVICE_PORT_LABEL_PREFIX, has_network_label,
+    ignored_label_diagnostic, is_unpublished, parse_port_suffix, remedy,
 };
 use crate::{Diagnostic, binding::Binding, docker::project};
 
 /// Maximum number of a container's IP addresses that its health check may use.
-const ADDRESSES_MAX: usize = 4;
+const CHECKED_ADDRESSES_MAX: usize = 4;
 /// Maximum number of a container's published port bindings that are kept for its health check.
 const BINDINGS_MAX: usize = 1024;
 
 /// The ports of one container.
 #[derive(Debug, Default)]
-pub(super) struct Ports {
+pub(super) struct ContainerPorts {
     /// Ports of the service record, deduplicated, in Docker's order with private ports last.
     pub(super) announced: Vec<Port>,
     /// All TCP bindings, sorted.
@@ -45,13 +45,13 @@ pub(super) struct Ports {
 
 /// Returns the published TCP and UDP ports, or the container's own ports if it has the label
 /// `SidecarNetwork`.
-pub(super) fn ports(
+pub(super) fn collect_public_ports(
     container: &Container,
     advertise_ip: IpAddr,
     warnings: &mut Vec<Diagnostic>,
-) -> Ports {
-    let mut ports = Ports::default();
-    if let Some(network) = container.label(NETWORK) {
+) -> ContainerPorts {
+    let mut ports = ContainerPorts::default();
+    if let Some(network) = container.label(NETWORK_LABEL) {
         match address_in_network(container, network, advertise_ip) {
             Some(ip) => {
                 ports.add_container_ports(container, &ip);
@@ -79,7 +79,9 @@ pub(in crate::docker) fn private_ports(
 fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
     let mut private = BTreeSet::new();
     for (label, value) in container.labels() {
-        let port = label.strip_prefix(SERVICE_PORT).and_then(container_port);
+        let port = label
+            .strip_prefix(SERVICE_PORT_LABEL_PREFIX)
+            .and_then(parse_port_suffix);
         let Some(port) = port.filter(|port| {
             service_port(container, *port) != 0
                 && is_unpublished(container, *port)
@@ -119,8 +121,8 @@ pub(in crate::docker) fn with_unlisted_ports(
 /// ports.
 pub(in crate::docker) fn may_have_private_ports(container: &Container) -> bool {
     let labels = container.labels();
-    let mut ports =
-        labels.filter_map(|(label, _)| container_port(label.strip_prefix(SERVICE_PORT)?));
+    let mut ports = labels
+        .filter_map(|(label, _)| parse_port_suffix(label.strip_prefix(SERVICE_PORT_LABEL_PREFIX)?));
     ports.any(|port| is_unpublished(container, port)) || project::has_named_ports(container)
 }
 
@@ -155,7 +157,7 @@ pub(in crate::docker) fn unpublishable_ports(
     ports.into_iter().collect()
 }
 
-impl Ports {
+impl ContainerPorts {
     /// Adds the container's [`private_ports`]. A crashed container has no IP address, so its ports
     /// get `0.0.0.0`.
     pub(super) fn add_private(&mut self, container: &Container, context: MappingContext<'_>) {
@@ -194,7 +196,7 @@ impl Ports {
                 |other: &&Port| other.service_port == port.service_port && other.kind == port.kind;
             let is_host_only = self.announced.iter().filter(is_same).all(is_loopback);
             if port.service_port != 0 && is_host_only {
-                self.announce(Port {
+                self.add_unless_duplicate(Port {
                     access: PortAccess::Tunnel,
                     ..port
                 });
@@ -227,7 +229,7 @@ impl Ports {
             }
             let Some(ip) = announced_ip(listed, advertise_ip) else {
                 if service_port != 0 && !is_announced(container, listed, advertise_ip) {
-                    warnings.push(remedy::diagnose_other_family(
+                    warnings.push(remedy::diagnose_wrong_ip_family(
                         container,
                         listed,
                         advertise_ip,
@@ -235,7 +237,7 @@ impl Ports {
                 }
                 continue;
             };
-            self.announce(Port {
+            self.add_unless_duplicate(Port {
                 kind: protocol.as_str().to_owned(),
                 port,
                 service_port,
@@ -254,7 +256,9 @@ impl Ports {
         });
         let mut own: Vec<(Protocol, u16)> = exposed.collect();
         for (label, _) in container.labels() {
-            let named = label.strip_prefix(SERVICE_PORT).and_then(container_port);
+            let named = label
+                .strip_prefix(SERVICE_PORT_LABEL_PREFIX)
+                .and_then(parse_port_suffix);
             if let Some(port) =
                 named.filter(|port| own.iter().all(|(_, own_port)| own_port != port))
             {
@@ -272,7 +276,7 @@ impl Ports {
                     container_ips: vec![address],
                 });
             }
-            self.announce(Port {
+            self.add_unless_duplicate(Port {
                 kind: protocol.as_str().to_owned(),
                 port,
                 service_port: service_port(container, port),
@@ -293,7 +297,7 @@ impl Ports {
     }
 
     /// Adds a port unless it is a duplicate: Docker may list a published port several times.
-    fn announce(&mut self, port: Port) {
+    fn add_unless_duplicate(&mut self, port: Port) {
         if !self.announced.contains(&port) {
             self.announced.push(port);
         }
@@ -334,7 +338,7 @@ fn container_ips(container: &Container, host: HostAddress, advertise_ip: IpAddr)
     let (same, other): (Vec<IpAddr>, Vec<IpAddr>) =
         all.into_iter().partition(|ip| ip.is_ipv6() == is_ipv6);
     let mut ips = if same.is_empty() { other } else { same };
-    ips.truncate(ADDRESSES_MAX);
+    ips.truncate(CHECKED_ADDRESSES_MAX);
     ips
 }
 
@@ -363,7 +367,7 @@ fn unknown_network_diagnostic(container: &Container, wanted: &str) -> Diagnostic
     let reason = format!(
         "has no effect: the container has no address in a network of that name; its networks: {names}"
     );
-    ignored_label(NETWORK, wanted, &reason)
+    ignored_label_diagnostic(NETWORK_LABEL, wanted, &reason)
 }
 
 /// The ServicePort in the label of a container port; 0 without a usable one.

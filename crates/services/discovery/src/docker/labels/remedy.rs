@@ -8,16 +8,16 @@ use docker::{Container, PublishedPort};
 use problem::shell_quote;
 
 use super::{
-    HOST_NETWORK, MappingContext, NETWORK, NO_NETWORK, SERVICE_PORT, container_port, ignored_label,
-    is_unpublished,
+    HOST_NETWORK, MappingContext, NETWORK_LABEL, NO_NETWORK, SERVICE_PORT_LABEL_PREFIX,
+    ignored_label_diagnostic, is_unpublished, parse_port_suffix,
 };
 use crate::{ContainerEdit, Diagnostic};
 
 /// Maximum number of container ports in a remedy.
-const PORTS_MAX: usize = 4;
+const SUGGESTED_PORTS_MAX: usize = 4;
 /// Start of the range of 10,000 ports from which suggested ServicePorts are taken. It lies below
 /// the range in which Docker publishes random ports.
-const SPARE_PORTS: u16 = 20_000;
+const SPARE_PORT_RANGE_START: u16 = 20_000;
 
 /// Returns at most one diagnostic for each `ServicePort_` label of the container.
 pub(super) fn diagnose_port_labels(
@@ -25,8 +25,8 @@ pub(super) fn diagnose_port_labels(
     context: MappingContext<'_>,
 ) -> impl Iterator<Item = Diagnostic> {
     container.labels().filter_map(move |(label, value)| {
-        let suffix = label.strip_prefix(SERVICE_PORT)?;
-        let Some(port) = container_port(suffix) else {
+        let suffix = label.strip_prefix(SERVICE_PORT_LABEL_PREFIX)?;
+        let Some(port) = parse_port_suffix(suffix) else {
             let text = format!(
                 "label {label} has no effect: {suffix:?} is not a container port from 1 to 65535"
             );
@@ -52,13 +52,14 @@ pub(super) fn diagnose_port_labels(
                 leading_port(value),
             ),
         };
-        let meant = meant.unwrap_or_else(|| spare_port(context.naming.name(container), port));
-        Some(ignored_label(label, value, reason).set_label(label, meant))
+        let meant =
+            meant.unwrap_or_else(|| spare_port(context.naming.service_name(container), port));
+        Some(ignored_label_diagnostic(label, value, reason).set_label(label, meant))
     })
 }
 
 fn port_label_name(port: u16) -> String {
-    format!("{SERVICE_PORT}{port}")
+    format!("{SERVICE_PORT_LABEL_PREFIX}{port}")
 }
 
 /// The port at the start of a text such as `80/tcp`.
@@ -70,7 +71,7 @@ fn leading_port(text: &str) -> Option<u16> {
 /// A ServicePort that is probably free, and the same for all instances of a service.
 pub(super) fn spare_port(service: &str, port: u16) -> u16 {
     let mix = |hash: u16, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
-    SPARE_PORTS + service.bytes().fold(port, mix) % 10_000
+    SPARE_PORT_RANGE_START + service.bytes().fold(port, mix) % 10_000
 }
 
 /// Diagnoses the label of an unpublished container port; `None` if it is a valid private port.
@@ -92,7 +93,7 @@ pub(super) fn diagnose_unpublished(
     let is_in = |network| container.networks().any(|(name, _)| name == network);
     if is_in(HOST_NETWORK) {
         let remark = remark("published", "the container shares the host's network");
-        return Some(remark.set_label(NETWORK, HOST_NETWORK));
+        return Some(remark.set_label(NETWORK_LABEL, HOST_NETWORK));
     } else if is_in(NO_NETWORK) {
         return Some(remark("published", "the container has no network"));
     }
@@ -132,7 +133,7 @@ pub(super) fn diagnose_unpublished(
 /// Builds the diagnostic for a port that is not published in the IP family of the advertise
 /// address. Such a port is not announced, because its number may belong to another container on the
 /// advertise address.
-pub(super) fn diagnose_other_family(
+pub(super) fn diagnose_wrong_ip_family(
     container: &Container,
     listed: &PublishedPort,
     advertise_ip: IpAddr,
@@ -144,7 +145,7 @@ pub(super) fn diagnose_other_family(
     };
     let remark = |hint: String| {
         Diagnostic::new(format!(
-            "label {SERVICE_PORT}{port} has no reachable port: container port {port} is published at {wrong}:{public}, \
+            "label {SERVICE_PORT_LABEL_PREFIX}{port} has no reachable port: container port {port} is published at {wrong}:{public}, \
          which is not open at {advertise_ip}, this host's address; {hint}"
         ))
     };
@@ -158,7 +159,7 @@ pub(super) fn diagnose_other_family(
         remark(format!(
             "publish it at that address too, with {publication}"
         ))
-        .edit(ContainerEdit::Publish(port, option))
+        .with_edit(ContainerEdit::Publish(port, option))
     }
 }
 
@@ -171,7 +172,7 @@ fn protocol_suffix(listed: &PublishedPort) -> &'static str {
 /// order.
 pub(super) fn unlabelled_ports(container: &Container) -> Vec<u16> {
     let is_open = |port: &&PublishedPort| {
-        let label = format!("{SERVICE_PORT}{}", port.private());
+        let label = format!("{SERVICE_PORT_LABEL_PREFIX}{}", port.private());
         port.private() != 0
             && Protocol::parse(port.kind()) == Some(Protocol::Tcp)
             && container.label(&label).is_none()
@@ -183,6 +184,6 @@ pub(super) fn unlabelled_ports(container: &Container) -> Vec<u16> {
     ports.sort_unstable();
     let mut ports: Vec<u16> = ports.into_iter().map(|(_, port)| port).collect();
     ports.dedup();
-    ports.truncate(PORTS_MAX);
+    ports.truncate(SUGGESTED_PORTS_MAX);
     ports
 }

@@ -1,7 +1,7 @@
 //! Misspelt labels and the labels that they resemble. Pure.
 
-use super::SERVICE_PORT;
-use sys::text::suggest::{self, CHARS_MAX, is_typo};
+use super::SERVICE_PORT_LABEL_PREFIX;
+use sys::text::suggest::{self, WORD_CHARS_MAX, is_typo};
 
 /// The label that `label` is a misspelling of; `None` for a known label and for those of other
 /// programs. `ports` are the container ports that a `ServicePort_` label may name.
@@ -12,12 +12,12 @@ pub(super) fn suggest_label(
     ports: &[u16],
 ) -> Option<String> {
     let mut right = labels.iter().copied().chain(name);
-    if label.chars().count() > CHARS_MAX || right.clone().any(|name| name == label) {
+    if label.chars().count() > WORD_CHARS_MAX || right.clone().any(|name| name == label) {
         return None;
     }
     let plain = suggest::normalize(label);
     let letters = plain.trim_end_matches(|char: char| char.is_ascii_digit());
-    if is_typo(letters, &suggest::normalize(SERVICE_PORT)) {
+    if is_typo(letters, &suggest::normalize(SERVICE_PORT_LABEL_PREFIX)) {
         return Some(suggest_port_label(&plain[letters.len()..], ports));
     }
     right
@@ -30,19 +30,21 @@ pub(super) fn suggest_label(
 fn suggest_port_label(digits: &str, ports: &[u16]) -> String {
     let is_port = ports.iter().any(|port| port.to_string() == digits);
     if is_port || (ports.is_empty() && !digits.is_empty()) {
-        return format!("{SERVICE_PORT}{digits}");
+        return format!("{SERVICE_PORT_LABEL_PREFIX}{digits}");
     }
     if ports.is_empty() {
-        return format!("{SERVICE_PORT}PORT, with the port inside the container");
+        return format!("{SERVICE_PORT_LABEL_PREFIX}PORT, with the port inside the container");
     }
-    let labels = ports.iter().map(|port| format!("{SERVICE_PORT}{port}"));
+    let labels = ports
+        .iter()
+        .map(|port| format!("{SERVICE_PORT_LABEL_PREFIX}{port}"));
     labels.collect::<Vec<_>>().join(" or ")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::docker::labels::LABELS;
+    use crate::docker::labels::KNOWN_LABELS;
 
     #[test]
     fn suggests_labels_only_for_typos() {
@@ -77,12 +79,12 @@ mod tests {
             ("", None),
             ("_", None),
         ] {
-            let suggestion = suggest_label(label, Some("ServiceName"), &LABELS, &[]);
+            let suggestion = suggest_label(label, Some("ServiceName"), &KNOWN_LABELS, &[]);
             assert_eq!(suggestion.as_deref(), right, "{label}");
         }
         let long = "HealthCheck".repeat(1_000);
-        assert_eq!(suggest_label(&long, None, &LABELS, &[]), None);
-        assert_eq!(suggest_label("ServiceName", None, &LABELS, &[]), None);
+        assert_eq!(suggest_label(&long, None, &KNOWN_LABELS, &[]), None);
+        assert_eq!(suggest_label("ServiceName", None, &KNOWN_LABELS, &[]), None);
     }
     #[test]
     fn suggests_the_container_port_not_the_host_port() {
@@ -96,7 +98,7 @@ mod tests {
                 "ServicePort_80 or ServicePort_443",
             ),
         ] {
-            let suggestion = suggest_label(label, None, &LABELS, ports);
+            let suggestion = suggest_label(label, None, &KNOWN_LABELS, ports);
             assert_eq!(suggestion.as_deref(), Some(right), "{label}");
         }
     }

@@ -2,23 +2,24 @@
 //! Registrator's variables. Pure.
 //!
 //! Many images use `SERVICE_NAME` or `ServiceName` themselves, so a name alone is not reported.
-//! Other variables may be secrets, so [`select`] keeps only the few that are needed.
+//! Other variables may be secrets, so [`select_label_like`] keeps only the few that are needed.
 
 use docker::Container;
 
 use super::{
-    CHECK_ARGS, CHECK_KIND, DISCOVER, LISTENER, NETWORK, PROXY_MODE, SERVICE_PORT, container_port,
-    excerpt, is_public, is_unlabelled, remedy,
+    CHECK_ARGS_LABEL, CHECK_KIND_LABEL, DISCOVER_LABEL, LISTENER_LABEL, NETWORK_LABEL,
+    PROXY_MODE_LABEL, SERVICE_PORT_LABEL_PREFIX, is_label_exposed_by_api, is_unlabelled,
+    parse_port_suffix, redacted_excerpt, remedy,
 };
-use crate::{Diagnostic, docker::Naming};
+use crate::{Diagnostic, docker::ServiceNaming};
 
-const NAME: &str = "ServiceName";
+const SERVICE_NAME_VARIABLE: &str = "ServiceName";
 /// Registrator's variables are `SERVICE_NAME`, `SERVICE_80_NAME`, `SERVICE_TAGS`,
 /// `SERVICE_CHECK_HTTP` and so on.
-const REGISTRATOR: &str = "SERVICE_";
-const REGISTRATOR_NAME: &str = "SERVICE_NAME";
-const REGISTRATOR_TAGS: &str = "SERVICE_TAGS";
-const REGISTRATOR_CHECK: &str = "SERVICE_CHECK_";
+const REGISTRATOR_PREFIX: &str = "SERVICE_";
+const REGISTRATOR_NAME_VARIABLE: &str = "SERVICE_NAME";
+const REGISTRATOR_TAGS_VARIABLE: &str = "SERVICE_TAGS";
+const REGISTRATOR_CHECK_PREFIX: &str = "SERVICE_CHECK_";
 /// Maximum number of variables that are kept of one container.
 const VARIABLES_MAX: usize = 32;
 
@@ -27,7 +28,7 @@ pub(in crate::docker) type Variables = Vec<(String, String)>;
 
 /// Selects the variables that resemble labels from a container's `NAME=value` list. The values of
 /// Registrator's variables are dropped, except for service names.
-pub(in crate::docker) fn select(environment: &[String]) -> Variables {
+pub(in crate::docker) fn select_label_like(environment: &[String]) -> Variables {
     let variables = environment.iter().filter_map(|variable| {
         let (name, value) = variable.split_once('=')?;
         let value = if is_registrator_hint(name) { "" } else { value };
@@ -38,25 +39,30 @@ pub(in crate::docker) fn select(environment: &[String]) -> Variables {
 }
 
 fn is_like_label(name: &str) -> bool {
-    is_public(name) || [NAME, REGISTRATOR_NAME].contains(&name) || registrator_port(name).is_some()
+    is_label_exposed_by_api(name)
+        || [SERVICE_NAME_VARIABLE, REGISTRATOR_NAME_VARIABLE].contains(&name)
+        || registrator_port(name).is_some()
 }
 
 /// Whether a variable shows that `SERVICE_NAME` is meant for Registrator.
 fn is_registrator_hint(name: &str) -> bool {
-    name == REGISTRATOR_TAGS || name.starts_with(REGISTRATOR_CHECK)
+    name == REGISTRATOR_TAGS_VARIABLE || name.starts_with(REGISTRATOR_CHECK_PREFIX)
 }
 
 /// The port in `SERVICE_80_NAME`.
 fn registrator_port(name: &str) -> Option<u16> {
-    container_port(name.strip_prefix(REGISTRATOR)?.strip_suffix("_NAME")?)
+    parse_port_suffix(
+        name.strip_prefix(REGISTRATOR_PREFIX)?
+            .strip_suffix("_NAME")?,
+    )
 }
 
 /// Returns a diagnostic if these variables were meant as labels. The fix sets the equivalent
 /// labels.
-pub(in crate::docker) fn diagnose(
+pub(in crate::docker) fn diagnose_misplaced_labels(
     container: &Container,
     variables: &Variables,
-    naming: &Naming,
+    naming: &ServiceNaming,
 ) -> Option<Diagnostic> {
     diagnose_sidecar_variables(container, variables, naming)
         .or_else(|| diagnose_registrator_variables(container, variables, naming))
@@ -65,12 +71,12 @@ pub(in crate::docker) fn diagnose(
 fn diagnose_sidecar_variables(
     container: &Container,
     variables: &Variables,
-    naming: &Naming,
+    naming: &ServiceNaming,
 ) -> Option<Diagnostic> {
     let unlabelled = variables.iter().filter_map(|(name, value)| {
         let label = match name.as_str() {
-            NAME => naming.label()?,
-            name => Some(name).filter(|name| is_public(name))?,
+            SERVICE_NAME_VARIABLE => naming.label()?,
+            name => Some(name).filter(|name| is_label_exposed_by_api(name))?,
         };
         container
             .label(label)
@@ -81,16 +87,17 @@ fn diagnose_sidecar_variables(
     let has = |wanted: &[&str]| unlabelled.iter().any(|(name, ..)| wanted.contains(name));
     let has_port = unlabelled
         .iter()
-        .any(|(name, ..)| name.starts_with(SERVICE_PORT));
+        .any(|(name, ..)| name.starts_with(SERVICE_PORT_LABEL_PREFIX));
     let is_meant = has_port
-        || has(&[DISCOVER, LISTENER, NETWORK])
-        || (has(&[NAME]) && has(&[CHECK_KIND, CHECK_ARGS, PROXY_MODE]));
+        || has(&[DISCOVER_LABEL, LISTENER_LABEL, NETWORK_LABEL])
+        || (has(&[SERVICE_NAME_VARIABLE])
+            && has(&[CHECK_KIND_LABEL, CHECK_ARGS_LABEL, PROXY_MODE_LABEL]));
     if !is_meant {
         return None;
     }
     let texts = unlabelled
         .iter()
-        .map(|(name, _, value)| format!("{name}={}", excerpt(value)));
+        .map(|(name, _, value)| format!("{name}={}", redacted_excerpt(value)));
     let remark = Diagnostic::new(format!(
         "variables (-e) have no effect, the agent reads labels (-l): {}",
         Vec::from_iter(texts).join(" ")
@@ -104,7 +111,7 @@ fn diagnose_sidecar_variables(
 fn diagnose_registrator_variables(
     container: &Container,
     variables: &Variables,
-    naming: &Naming,
+    naming: &ServiceNaming,
 ) -> Option<Diagnostic> {
     let of_port = variables
         .iter()
@@ -112,7 +119,7 @@ fn diagnose_registrator_variables(
     let has_hint = variables.iter().any(|(name, _)| is_registrator_hint(name));
     let of_container = variables
         .iter()
-        .find(|(name, _)| has_hint && name == REGISTRATOR_NAME);
+        .find(|(name, _)| has_hint && name == REGISTRATOR_NAME_VARIABLE);
     let first_port = remedy::unlabelled_ports(container).first().copied();
     let (name, service, port) =
         of_port.or_else(|| of_container.map(|(name, value)| (name, value, first_port)))?;
@@ -120,15 +127,15 @@ fn diagnose_registrator_variables(
         return None;
     }
     let mut remark = Diagnostic::new(format!(
-        "Registrator's variable {name}={} has no effect, the agent reads labels (-l); {DISCOVER}=false hides a container",
-        excerpt(service)
+        "Registrator's variable {name}={} has no effect, the agent reads labels (-l); {DISCOVER_LABEL}=false hides a container",
+        redacted_excerpt(service)
     ));
     if let Some(label) = naming.label() {
         remark = remark.set_label(label, service);
     }
     if let Some(port) = port {
         remark = remark.set_label(
-            &format!("{SERVICE_PORT}{port}"),
+            &format!("{SERVICE_PORT_LABEL_PREFIX}{port}"),
             remedy::spare_port(service, port),
         );
     }
@@ -146,9 +153,10 @@ mod tests {
     fn labels_for(environment: &str, labels: serde_json::Value) -> String {
         let ports = json!([{"PrivatePort": 80, "Type": "tcp"}]);
         let container = parse(json!({"Id": "a", "Labels": labels, "Ports": ports}));
-        let variables = select(&Vec::from_iter(environment.split(' ').map(str::to_owned)));
+        let variables =
+            select_label_like(&Vec::from_iter(environment.split(' ').map(str::to_owned)));
         assert!(!format!("{variables:?}").contains("s3cret"));
-        let remark = diagnose(&container, &variables, &Naming::default());
+        let remark = diagnose_misplaced_labels(&container, &variables, &ServiceNaming::default());
         let edits = remark.into_iter().flat_map(|remark| remark.edits);
         let names = edits.map(|edit| match edit {
             ContainerEdit::Label(name, _) => name,

@@ -5,8 +5,8 @@ use crate::docker::fixtures::parse;
 
 fn container(service: &str, labels: &Value, mounts: &Value) -> Container {
     let mut all = json!({
-        "com.docker.compose.project": "shop", compose::CONTAINER_NUMBER: "1", compose::SERVICE: service,
-        FILES: "/releases/2/compose.yaml",
+        "com.docker.compose.project": "shop", compose::CONTAINER_NUMBER_LABEL: "1", compose::SERVICE_LABEL: service,
+        CONFIG_FILES_LABEL: "/releases/2/compose.yaml",
     });
     for (label, value) in labels.as_object().unwrap() {
         all[label] = value.clone();
@@ -20,7 +20,7 @@ fn plain(service: &str) -> Container {
 }
 
 fn covered(service: &str) -> Container {
-    let labels = json!({ project::NAME: format!("shop/{service}"), project::SERVICES: "db,web" });
+    let labels = json!({ project::SERVICE_NAME_LABEL: format!("shop/{service}"), project::SERVICES_LABEL: "db,web" });
     container(service, &labels, &json!([]))
 }
 
@@ -40,10 +40,10 @@ fn volume(version: u32, number: u64) -> Volume {
 }
 
 fn labelled(label: &str) -> Volume {
-    serde_json::from_value(json!({ "Labels": { LABEL: label } })).unwrap()
+    serde_json::from_value(json!({ "Labels": { PLACEMENT_LABEL: label } })).unwrap()
 }
 
-fn uncovered(projects: &Projects) -> Vec<(PlacementStatus, bool)> {
+fn uncovered(projects: &ComposeProjects) -> Vec<(PlacementStatus, bool)> {
     let all = projects.local_projects().uncovered.into_values();
     all.map(|one| (one.coverage, one.has_data)).collect()
 }
@@ -75,11 +75,15 @@ fn containers_are_judged_by_the_stored_choice() {
             Some((PlacementStatus::Unknown, false)),
         ),
         (
-            container("new", &json!({ project::DATA: "false" }), &named),
+            container("new", &json!({ project::DATA_LABEL: "false" }), &named),
             Some((PlacementStatus::Unknown, false)),
         ),
         (
-            container("grafana", &json!({ FILES: "/a/monitoring.yaml" }), &named),
+            container(
+                "grafana",
+                &json!({ CONFIG_FILES_LABEL: "/a/monitoring.yaml" }),
+                &named,
+            ),
             None,
         ),
         (
@@ -91,13 +95,17 @@ fn containers_are_judged_by_the_stored_choice() {
             None,
         ),
         (
-            container("db", &json!({ project::STAND_IN: "shop/db" }), &unmounted),
+            container(
+                "db",
+                &json!({ project::STAND_IN_LABEL: "shop/db" }),
+                &unmounted,
+            ),
             None,
         ),
     ] {
-        let mut projects = Projects {
-            placements: StoredPlacement::latest([&volume(1, 1)]),
-            ..Projects::default()
+        let mut projects = ComposeProjects {
+            placements: StoredPlacement::latest_by_project([&volume(1, 1)]),
+            ..ComposeProjects::default()
         };
         projects.update(&container);
         assert_eq!(
@@ -110,7 +118,7 @@ fn containers_are_judged_by_the_stored_choice() {
 
 #[test]
 fn without_a_stored_choice_other_containers_show_a_spread_project() {
-    let mut projects = Projects::default();
+    let mut projects = ComposeProjects::default();
     projects.update(&plain("db"));
     assert_eq!(uncovered(&projects), []);
     projects.update(&covered("web"));
@@ -127,8 +135,12 @@ fn without_a_stored_choice_other_containers_show_a_spread_project() {
 
 #[test]
 fn stand_in_that_was_never_routed_is_awaited() {
-    let stand_in = container("db", &json!({ project::STAND_IN: "shop/db" }), &json!([]));
-    let mut projects = Projects::default();
+    let stand_in = container(
+        "db",
+        &json!({ project::STAND_IN_LABEL: "shop/db" }),
+        &json!([]),
+    );
+    let mut projects = ComposeProjects::default();
     projects.apply_listing([stand_in, covered("web")].iter());
     assert!(
         projects.local_projects().pending["shop/db"]
@@ -140,10 +152,10 @@ fn stand_in_that_was_never_routed_is_awaited() {
 #[test]
 fn latest_choice_counts_and_a_later_version_is_not_parsed() {
     let other = labelled("no JSON");
-    let latest = StoredPlacement::latest([&volume(1, 10), &volume(1, 9), &other]);
+    let latest = StoredPlacement::latest_by_project([&volume(1, 10), &volume(1, 9), &other]);
     let choice = &latest["shop"];
     assert_eq!(choice.head.number, 10);
-    let written = labelled(&choice.label());
+    let written = labelled(&choice.to_label_value());
     assert_eq!(
         StoredPlacement::from_volume(&written).as_ref(),
         Some(choice)
@@ -159,7 +171,7 @@ fn running_caller_needs_the_stand_ins_to_which_its_links_lead() {
     let stand_in = |service| {
         container(
             service,
-            &json!({ project::STAND_IN: "shop/db" }),
+            &json!({ project::STAND_IN_LABEL: "shop/db" }),
             &json!([]),
         )
     };
@@ -169,9 +181,9 @@ fn running_caller_needs_the_stand_ins_to_which_its_links_lead() {
         (vec![covered("web"), stand_in("db-stand-in")], vec![]),
         (vec![stand_in("db")], vec![]),
     ] {
-        let mut projects = Projects {
-            placements: StoredPlacement::latest([&volume(1, 1)]),
-            ..Projects::default()
+        let mut projects = ComposeProjects {
+            placements: StoredPlacement::latest_by_project([&volume(1, 1)]),
+            ..ComposeProjects::default()
         };
         projects.apply_listing(containers.iter());
         assert_eq!(
@@ -191,9 +203,9 @@ fn direct_service_counts_while_a_caller_runs() {
         ),
         (vec![covered("bus")], None),
     ] {
-        let mut projects = Projects {
-            placements: StoredPlacement::latest([&volume(1, 1)]),
-            ..Projects::default()
+        let mut projects = ComposeProjects {
+            placements: StoredPlacement::latest_by_project([&volume(1, 1)]),
+            ..ComposeProjects::default()
         };
         projects.apply_listing(containers.iter());
         assert_eq!(

@@ -23,7 +23,7 @@ async fn until(source: &Source, holds: impl Fn(&CallerIndex) -> bool) {
 }
 
 fn name_at<'a>(containers: &'a CallerIndex, ip: &str, time: SystemTime) -> Option<&'a str> {
-    containers.name_at(ip.parse().unwrap(), time)
+    containers.service_name_at(ip.parse().unwrap(), time)
 }
 
 #[tokio::test]

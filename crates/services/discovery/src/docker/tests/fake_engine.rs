@@ -413,7 +413,7 @@ fn config(endpoint: EngineEndpoint) -> DockerConfig {
     DockerConfig {
         has_gossip_key: false,
         endpoint,
-        naming: Naming::default(),
+        naming: ServiceNaming::default(),
         rules: LabelRules::default(),
         hold: None,
         hostname: "node-a".into(),

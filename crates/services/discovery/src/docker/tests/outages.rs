@@ -41,7 +41,7 @@ async fn ping_reports_missing_socket_and_error_status() {
     assert!(
         matches!(&error, EngineError::Connect(cause) if cause.kind() == std::io::ErrorKind::NotFound)
     );
-    assert!(error.problem(&missing).remedy.contains("DOCKER_URL"));
+    assert!(error.to_problem(&missing).remedy.contains("DOCKER_URL"));
 
     let forbidding = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = forbidding.local_addr().unwrap().port();
@@ -215,7 +215,10 @@ async fn stalled_listing_times_out() {
         stream.write_all(head).await.unwrap();
         std::future::pending::<()>().await;
     });
-    assert!(matches!(engine.list().await, Err(EngineError::Timeout(_))));
+    assert!(matches!(
+        engine.list_containers().await,
+        Err(EngineError::Timeout(_))
+    ));
     server.abort();
 }
 

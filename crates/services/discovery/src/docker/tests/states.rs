@@ -83,7 +83,7 @@ async fn stale_listing_does_not_revive_an_ended_container() {
 
 #[tokio::test]
 async fn follows_pause_unpause_and_rename() {
-    let naming = Naming::pattern("^/(.+)_1$").unwrap();
+    let naming = ServiceNaming::from_pattern("^/(.+)_1$").unwrap();
     let web = [container(A, "web", 32768)];
     let mut session = Session::configured(web, |config| config.naming = naming).await;
     session.send(&[&event("pause", A)]).await;

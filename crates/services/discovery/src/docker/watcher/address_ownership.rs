@@ -15,7 +15,7 @@ use super::{
 use net::{address_ownership::has_lost_address, interfaces::bridge_port};
 
 /// Maximum length of a chain of containers that use the network of the next one.
-const OWNERS_MAX: usize = 8;
+const OWNER_CHAIN_LENGTH_MAX: usize = 8;
 
 impl DockerWatcher {
     /// Determines the address ownership of the container with this full ID and main PID. Call this
@@ -52,7 +52,7 @@ impl DockerWatcher {
     /// Inspects the container whose network this one uses, which may be itself.
     async fn inspect_network_owner(&self, id: &str) -> Result<ContainerDetails, EngineError> {
         let mut inspected = self.client.inspect(id).await?;
-        for _ in 0..OWNERS_MAX {
+        for _ in 0..OWNER_CHAIN_LENGTH_MAX {
             let Some(owner) = inspected.network_mode.strip_prefix("container:") else {
                 break;
             };
@@ -63,7 +63,8 @@ impl DockerWatcher {
 
     pub(super) fn publish_address_ownership(&self) {
         let announced = self.announced_private_ports();
-        let containers = announced.map(|(id, private)| (id.to_owned(), private.container()));
+        let containers =
+            announced.map(|(id, private)| (id.to_owned(), private.to_private_container()));
         let containers: BTreeMap<_, _> = BTreeMap::from_iter(containers);
         self.config.host_tx.send_if_modified(|host| {
             let is_changed = host.containers != containers;

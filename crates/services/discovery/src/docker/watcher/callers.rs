@@ -43,8 +43,8 @@ impl DockerWatcher {
             EventAction::Network(id) => {
                 self.tracked.entry(id).connected_at.get_or_insert(time);
             }
-            EventAction::Ended(id) | EventAction::Removed(id) | EventAction::Failed { id, .. } => {
-                self.change_containers(|containers| containers.record_exit(id, time));
+            EventAction::Exited(id) | EventAction::Removed(id) | EventAction::Failed { id, .. } => {
+                self.update_caller_index(|containers| containers.record_exit(id, time));
             }
             _ => {}
         }
@@ -62,18 +62,18 @@ impl DockerWatcher {
             .filter(|container| self.runs_here(container))
             .collect();
         let ids = running.iter().map(|container| container.id.clone());
-        let mut groups = find_groups(ids.collect()).await;
+        let mut groups = find_cgroups(ids.collect()).await;
         let mut callers = Vec::new();
         for container in running {
             let groups = groups.remove(&container.id).unwrap_or_default();
             callers.push((
                 container.id.as_str(),
-                self.caller(container, listed, groups),
+                self.describe_caller(container, listed, groups),
             ));
         }
         let running = callers.into_iter().collect();
         let is_complete = matches!(scope, ListingScope::AllContainers);
-        self.change_containers(|containers| {
+        self.update_caller_index(|containers| {
             containers.update(&running, is_complete, SystemTime::now())
         });
     }
@@ -87,7 +87,7 @@ impl DockerWatcher {
 
     /// Describes a container as a caller. One that shares another container's network has that
     /// container's IP, and is therefore given its name too.
-    fn caller(
+    fn describe_caller(
         &self,
         container: &Container,
         listed: &[Container],
@@ -97,7 +97,7 @@ impl DockerWatcher {
             ContainerNetwork::Shared(owners) => owners.last().copied().unwrap_or(container),
             ContainerNetwork::Own | ContainerNetwork::Absent(_) => container,
         };
-        let name = Some(self.config.naming.name(owner));
+        let name = Some(self.config.naming.service_name(owner));
         let name = name.filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
         let addresses = container.addresses().map(CallerKey::Address);
         let groups = groups.into_iter().map(CallerKey::ControlGroup);
@@ -114,16 +114,16 @@ impl DockerWatcher {
         }
     }
 
-    fn change_containers(&self, change: impl FnOnce(&mut CallerIndex) -> bool) {
+    fn update_caller_index(&self, change: impl FnOnce(&mut CallerIndex) -> bool) {
         let sources_tx = &self.config.sources_tx;
         sources_tx.send_if_modified(|sources| change(Arc::make_mut(&mut sources.containers)));
     }
 }
 
-async fn find_groups(ids: BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
+async fn find_cgroups(ids: BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
     if ids.is_empty() {
         return BTreeMap::new();
     }
-    let search = sys::task::spawn_blocking(move || control_groups::find(&ids));
+    let search = sys::task::spawn_blocking(move || control_groups::find_cgroup_ids(&ids));
     search.await.unwrap_or_default()
 }

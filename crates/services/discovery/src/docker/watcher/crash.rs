@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::{
     super::{
         labels, project,
-        stop::{KILLED, SIGNAL_CODES},
+        stop::{SIGKILL_EXIT_CODE, SIGNAL_EXIT_CODES},
     },
     DockerWatcher, SessionEnd,
 };
@@ -51,12 +51,12 @@ impl DockerWatcher {
             return None;
         }
         let announced = self.announced.get(short);
-        announced.filter(|instance| labels::is_named(instance))?;
+        announced.filter(|instance| labels::has_service_name_or_port(instance))?;
         Some(Crash {
             exit_code,
             is_out_of_memory: tracked.is_some_and(|tracked| tracked.is_out_of_memory),
             container: name.unwrap_or_else(|| short.to_owned()),
-            ended: timestamp(at),
+            ended: timestamp_or_now(at),
             kept_until: None,
         })
     }
@@ -64,12 +64,12 @@ impl DockerWatcher {
     /// Whether a container that has just exited with this code was stopped by a signal that no
     /// event reported.
     pub(super) async fn is_unreported_stop(&mut self, id: &str, exit_code: i64) -> bool {
-        if self.client.reports_signals() || !SIGNAL_CODES.contains(&exit_code) {
+        if self.client.reports_signals() || !SIGNAL_EXIT_CODES.contains(&exit_code) {
             return false;
         }
         // Inspecting delays the removal of the container's routes, so only do it for SIGKILL, which
         // may be an OOM kill.
-        if exit_code != KILLED {
+        if exit_code != SIGKILL_EXIT_CODE {
             return true;
         }
         let inspected = self.client.try_inspect(id).await;
@@ -95,7 +95,7 @@ impl DockerWatcher {
         {
             crash.is_out_of_memory = true;
             let instance = instance.clone();
-            self.publish_exits();
+            self.publish_exit_problems();
             self.send(SourceEvent::Apply(instance)).await?;
         }
         Ok(())
@@ -111,7 +111,7 @@ impl DockerWatcher {
     /// offer no port are skipped, as they are most likely failed one-off commands.
     pub(super) async fn keep_if_auto_removed(&mut self, id: &str) -> Result<(), SessionEnd> {
         let crashed = self.known_crash(short_id(id));
-        if !crashed.is_some_and(|crashed| crashed.service.port_list().iter().any(Port::is_offered))
+        if !crashed.is_some_and(|crashed| crashed.service.port_list().iter().any(Port::is_routable))
         {
             return Ok(());
         }
@@ -131,20 +131,20 @@ impl DockerWatcher {
             crash.kept_until = Some(Instant::now() + REMOVED_CRASH_TTL);
         }
         let instance = instance.clone();
-        self.publish_exits();
+        self.publish_exit_problems();
         self.send(SourceEvent::Apply(instance)).await
     }
 
     /// Whether the instance stays although its container is removed.
     pub(super) fn outlasts_removal(&self, id: &str) -> bool {
-        self.announced.get(id).and_then(kept_until).is_some()
+        self.announced.get(id).and_then(crash_kept_until).is_some()
     }
 
     /// Returns the crashes of removed containers that remain announced in addition to the `listed`
     /// instances.
     pub(super) fn kept_crashes(&self, listed: &[Instance]) -> Vec<Instance> {
         let all = self.announced.values();
-        let kept = all.filter(|instance| is_outdated(instance, listed.iter()) == Some(false));
+        let kept = all.filter(|instance| is_crash_outdated(instance, listed.iter()) == Some(false));
         kept.take(REMOVED_CRASHES_MAX).cloned().collect()
     }
 
@@ -152,12 +152,12 @@ impl DockerWatcher {
     pub(super) async fn withdraw_outdated_crashes(&mut self) -> Result<(), SessionEnd> {
         let mut outdated = Vec::new();
         for (id, instance) in &self.announced {
-            if is_outdated(instance, self.announced.values()) == Some(true) {
+            if is_crash_outdated(instance, self.announced.values()) == Some(true) {
                 outdated.push(id.clone());
             }
         }
         for id in outdated {
-            self.delete(&id).await?;
+            self.delete_instance(&id).await?;
         }
         Ok(())
     }
@@ -176,7 +176,7 @@ impl DockerWatcher {
 
     /// Whether the container has a service name or a service port, and is not hidden.
     pub(super) fn is_service(&self, container: &Container) -> bool {
-        let is_named = self.config.naming.name(container) != container.image();
+        let is_named = self.config.naming.service_name(container) != container.image();
         (is_named || container.has_port_labels()) && !labels::is_hidden(container)
     }
 
@@ -184,15 +184,17 @@ impl DockerWatcher {
     /// port is in use. Only an inspection shows this code. Stateful containers are skipped:
     /// announcing one would make this host the service's home (the host that holds its data),
     /// although it never had that data.
-    async fn code_of_failed_start(&self, container: &Container) -> Option<i64> {
+    async fn exit_code_of_failed_start(&self, container: &Container) -> Option<i64> {
         if !container.is_unstarted() {
             return None;
         }
-        let traits = project::tags(container, &[]);
+        let traits = project::record_tags(container, &[]);
         if !traits.is_in_project() || traits.has_data() {
             return None;
         }
-        let described = Box::pin(self.client.describe(&container.id)).await.ok()?;
+        let described = Box::pin(self.client.inspect_full(&container.id))
+            .await
+            .ok()?;
         Some(described.state.exit_code)
     }
 
@@ -213,18 +215,18 @@ impl DockerWatcher {
         }
         let exit_code = match container.exit_code() {
             Some(code) => code,
-            None => self.code_of_failed_start(container).await?,
+            None => self.exit_code_of_failed_start(container).await?,
         };
         if exit_code == 0 || !self.is_service(container) {
             return None;
         }
         let inspected = self.client.try_inspect(&container.id).await?;
-        let is_signal = SIGNAL_CODES.contains(&exit_code) && !inspected.is_out_of_memory;
-        let mut described = container.running_with(inspected.ports);
+        let is_signal = SIGNAL_EXIT_CODES.contains(&exit_code) && !inspected.is_out_of_memory;
+        let mut described = container.as_running_with_ports(inspected.ports);
         if let Some(image) = inspected.image {
             described.set_image(image);
         }
-        let mapped = labels::map_container(&described, self.config.context()).instance;
+        let mapped = labels::map_container(&described, self.config.mapping_context()).instance;
         let Some(mut instance) = mapped.filter(|_| !is_signal) else {
             self.tracked.entry(id).is_stopped = true;
             return None;
@@ -233,7 +235,7 @@ impl DockerWatcher {
             exit_code,
             is_out_of_memory: inspected.is_out_of_memory,
             container: container.display_name().to_owned(),
-            ended: timestamp(inspected.ended_at),
+            ended: timestamp_or_now(inspected.ended_at),
             kept_until: None,
         };
         set_crash(&mut instance, crash);
@@ -248,23 +250,23 @@ pub(super) fn set_crash(instance: &mut Instance, crash: Crash) {
     instance.listener = None;
 }
 
-fn kept_until(instance: &Instance) -> Option<Instant> {
+fn crash_kept_until(instance: &Instance) -> Option<Instant> {
     instance.crash.as_ref()?.kept_until
 }
 
 /// Whether the crash of a removed container has expired, or its service runs again; `None` for any
 /// other instance.
-fn is_outdated<'a>(
+fn is_crash_outdated<'a>(
     instance: &Instance,
     mut others: impl Iterator<Item = &'a Instance>,
 ) -> Option<bool> {
     let replaces =
         |other: &Instance| other.crash.is_none() && other.service.name == instance.service.name;
-    Some(kept_until(instance)? <= Instant::now() || others.any(replaces))
+    Some(crash_kept_until(instance)? <= Instant::now() || others.any(replaces))
 }
 
 /// Converts Unix nanoseconds to a timestamp, defaulting to now.
-fn timestamp(at: Option<i64>) -> Timestamp {
+fn timestamp_or_now(at: Option<i64>) -> Timestamp {
     at.map_or_else(
         || std::time::SystemTime::now().into(),
         |at| Timestamp::from_unix_nanos(at.into()),

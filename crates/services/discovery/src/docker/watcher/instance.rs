@@ -15,7 +15,9 @@ use super::{
     problems,
     tracked::{EventOverride, KnownHealth, TrackedContainer},
 };
-use crate::{ContainerEdit, Diagnostic, EngineHealth, Instance, TroubleshootingHints, wall_clock};
+use crate::{
+    ContainerEdit, Diagnostic, EngineHealth, Instance, TroubleshootingHints, rfc3339_from_now,
+};
 
 impl DockerWatcher {
     /// Converts a container to an instance, and reports its problems. If the container shares
@@ -35,7 +37,7 @@ impl DockerWatcher {
         let resumed;
         let container = match event_override {
             Some(EventOverride::Resumed) => {
-                resumed = container.resumed();
+                resumed = container.as_unpaused();
                 &resumed
             }
             Some(EventOverride::Killed | EventOverride::Ended) => {
@@ -105,7 +107,7 @@ impl DockerWatcher {
                 .as_ref()
                 .map_or(&[], |private| &private.reachability.unreachable),
             observed: private.as_ref().map_or(&[], |private| &private.observed),
-            ..self.config.context()
+            ..self.config.mapping_context()
         };
         let mut mapped = labels::map_container(container, context);
         if let Some(instance) = &mut mapped.instance {
@@ -128,7 +130,8 @@ impl DockerWatcher {
             .and_then(|instance| instance.engine_health.as_ref());
         // All problems share one correction, so that the user only has to recreate the container
         // once.
-        let correction = Correction::find(container, self.config.context(), health, required);
+        let correction =
+            Correction::for_container(container, self.config.mapping_context(), health, required);
         let has_users = self.has_network_users(&container.id)
             || listed
                 .iter()
@@ -139,7 +142,7 @@ impl DockerWatcher {
         let mistakes = problems::config_problem(container, &mapped.warnings);
         let mut faults = Vec::from_iter(mistakes.map(|problem| problem.fix(&remedy).run(&command)));
         let mut unreachable =
-            private.and_then(|private| private.problem(container, &remedy, &command));
+            private.and_then(|private| private.unreachable_problem(container, &remedy, &command));
         let mut is_unreachable = unreachable.is_some();
         // A container that has just exited is unreachable too, but that is not a configuration
         // error.
@@ -153,7 +156,7 @@ impl DockerWatcher {
         faults.extend(self.reachability_problems(container, unpublishable, is_paused));
         // Report before the early return: the user needs to know why a container was rejected.
         self.report
-            .set_diagnostics(id, &container.subject(), state, faults);
+            .set_diagnostics(id, &container.name_with_short_id(), state, faults);
 
         let mut instance = mapped.instance?;
         instance.is_leaving |= is_stopping || is_paused;
@@ -162,7 +165,7 @@ impl DockerWatcher {
             inspect_command: problems::logs_command(container),
             remedy,
             command,
-            is_new: container.is_new(),
+            is_new: container.is_up_under_a_minute(),
             is_restarting: self.is_restarting(id),
             is_unreachable,
         };
@@ -192,7 +195,7 @@ impl DockerWatcher {
         }
         if is_paused && !labels::is_unlabelled(container, &self.config.naming) {
             let command = format!("docker unpause {}", shell_quote(container.display_name()));
-            faults.push(problems::warning(container, PAUSED).run(command));
+            faults.push(problems::container_warning(container, PAUSED_NOTICE).run(command));
         }
         faults
     }
@@ -213,7 +216,7 @@ impl DockerWatcher {
             required.extend_from_slice(&remark.edits);
         }
         if let Some(private) = private {
-            required.extend(private.publish_edits(container));
+            required.extend(private.port_publishing_edits(container));
         }
         warnings.extend(misplaced);
         match isolation {
@@ -236,7 +239,7 @@ impl DockerWatcher {
             "it received a stop signal and gets no new connections, unless its service has no other \
              instance; if it still runs at {}, it counts as running again, because Docker does not \
              report a longer grace period (`docker stop -t`)",
-            wall_clock(left)
+            rfc3339_from_now(left)
         )
     }
 
@@ -292,11 +295,11 @@ impl DockerWatcher {
 
 /// Whether the instance's health follows Docker's own health check.
 pub(super) fn has_docker_check(instance: &Instance) -> bool {
-    instance.check.kind.as_deref() == Some(labels::DOCKER_CHECK)
+    instance.check.kind.as_deref() == Some(labels::DOCKER_CHECK_KIND)
 }
 
 /// Message for a paused container.
-const PAUSED: &str =
+const PAUSED_NOTICE: &str =
     "it is paused and gets no new connections, unless its service has no other instance";
 
 /// Keeps the previous port order if the ports are the same. Docker may reorder them after any state

@@ -23,7 +23,9 @@ use std::{
 };
 
 use catalog::{AddressOwnership, PrivateContainer, Protocol};
-use docker::{Container, ContainerDetails, EngineError, Network, SERVICE_PORT, short_id};
+use docker::{
+    Container, ContainerDetails, EngineError, Network, SERVICE_PORT_LABEL_PREFIX, short_id,
+};
 use problem::Problem;
 use tokio::{task::JoinSet, time::Instant};
 
@@ -47,24 +49,24 @@ use sys::task::sleep_until_some;
 /// interface types.
 const ISOLATED_DRIVERS: [&str; 2] = ["macvlan", "ipvlan"];
 /// The kind of check that always passes.
-const NO_CHECK: &str = "AlwaysSuccessful";
+const ALWAYS_PASSING_CHECK_KIND: &str = "AlwaysSuccessful";
 
 /// Network of a swarm's routing mesh.
-const INGRESS: &str = "ingress";
+const SWARM_INGRESS_NETWORK: &str = "ingress";
 /// Podman's user-mode networking modes, in which a container has no address of its own.
 const USER_NETWORK_MODES: [&str; 2] = ["pasta", "slirp4netns"];
 /// Maximum number of a container's addresses that are tested.
-const ADDRESSES_MAX: usize = 4;
+const TESTED_ADDRESSES_MAX: usize = 4;
 /// Timeout of a container's first connection test, which blocks event handling. Over a bridge, the
 /// response takes microseconds.
-const FIRST_TIMEOUT: Duration = Duration::from_millis(100);
+const FIRST_TEST_TIMEOUT: Duration = Duration::from_millis(100);
 /// Timeout of later tests, long enough for one TCP retransmission, and the interval between them.
 const TEST_TIMEOUT: Duration = Duration::from_millis(1500);
 const TEST_INTERVAL: Duration = Duration::from_secs(3);
 /// Start of 240.0.0.0/5, the reserved range that provides placeholder addresses for containers
 /// without a usable one.
-const PLACEHOLDERS: u32 = 0xf000_0000;
-const PLACEHOLDER_COUNT: u32 = 1 << 27;
+const PLACEHOLDER_IP_START: u32 = 0xf000_0000;
+const PLACEHOLDER_IP_COUNT: u32 = 1 << 27;
 
 /// The periodic reachability tests of private ports.
 #[derive(Debug, Default)]
@@ -118,7 +120,7 @@ impl ReachabilityTests {
 
 impl PrivatePorts {
     /// Returns the part of this state that routing needs.
-    pub(super) fn container(&self) -> PrivateContainer {
+    pub(super) fn to_private_container(&self) -> PrivateContainer {
         PrivateContainer {
             ip: self.ip,
             residence: self.residence,
@@ -150,14 +152,14 @@ impl PrivatePorts {
             self.engine,
             EngineLocation::Rootless | EngineLocation::Remote
         );
-        let is_task = container.label(labels::SWARM_SERVICE).is_some();
+        let is_task = container.label(labels::SWARM_SERVICE_LABEL).is_some();
         (is_elsewhere || is_task)
             && !self.reachability.is_bridged
             && container.network_owner().is_none()
     }
 
     /// Returns the `-p` options that would make the unreachable ports reachable.
-    pub(super) fn publish_edits(&self, container: &Container) -> Vec<ContainerEdit> {
+    pub(super) fn port_publishing_edits(&self, container: &Container) -> Vec<ContainerEdit> {
         let mut ports = labels::private_ports(container, &[]);
         ports.retain(|(port, _)| {
             self.reachability.unreachable.contains(port) && self.needs_publication(container)
@@ -171,7 +173,7 @@ impl PrivatePorts {
 
     /// Describes the unreachable ports as a problem, if there are any. `remedy` and `command` come
     /// from the container's correction.
-    pub(super) fn problem(
+    pub(super) fn unreachable_problem(
         &self,
         container: &Container,
         remedy: &str,
@@ -191,7 +193,7 @@ impl PrivatePorts {
             "this host cannot connect to its unpublished port {}",
             ports.join(", ")
         );
-        let problem = problems::warning(container, &fault);
+        let problem = problems::container_warning(container, &fault);
         // The fix command is confidential: it repeats the container's whole configuration,
         // including its health checks.
         let problem = problem.clone().confidential(&problem.what);
@@ -203,7 +205,10 @@ impl PrivatePorts {
             );
         }
         // Extra privileges do not help with a swarm task that is only on the ingress network.
-        let is_behind_mesh = container.networks().map(|(name, _)| name).eq([INGRESS]);
+        let is_behind_mesh = container
+            .networks()
+            .map(|(name, _)| name)
+            .eq([SWARM_INGRESS_NETWORK]);
         let obstacle =
             obstacle.filter(|_| self.engine != EngineLocation::Remote && !is_behind_mesh);
         let (cause, direct) = match self.engine {
@@ -263,7 +268,7 @@ impl DockerWatcher {
             Some(previous) if is_leaving && !has_lost_address(previous.residence) => previous,
             previous => self.test_private_ports(container, previous).await,
         };
-        private.ip = self.record_ip(id, &private.reachability);
+        private.ip = self.ip_to_announce(id, &private.reachability);
         self.tracked.entry(id).private = Some(private.clone());
         let next_round = &mut self.reachability_tests.next_round;
         next_round.get_or_insert_with(|| Instant::now() + TEST_INTERVAL);
@@ -273,7 +278,7 @@ impl DockerWatcher {
     /// Chooses the address for a container's record: its own, unless another container may have the
     /// same one. A placeholder is derived from the container ID, so that a restarted agent picks
     /// the same.
-    fn record_ip(&self, id: &str, way: &Reachability) -> IpAddr {
+    fn ip_to_announce(&self, id: &str, way: &Reachability) -> IpAddr {
         let Some(entrance) = way.namespace.filter(|_| !way.is_bridged) else {
             return way.ip;
         };
@@ -286,9 +291,9 @@ impl DockerWatcher {
             })
         };
         let mix = |hash: u32, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
-        let first = id.bytes().fold(0, mix) % PLACEHOLDER_COUNT;
-        let placeholders = (first..2 * PLACEHOLDER_COUNT - 1)
-            .map(|number| Ipv4Addr::from(PLACEHOLDERS + number).into());
+        let first = id.bytes().fold(0, mix) % PLACEHOLDER_IP_COUNT;
+        let placeholders = (first..2 * PLACEHOLDER_IP_COUNT - 1)
+            .map(|number| Ipv4Addr::from(PLACEHOLDER_IP_START + number).into());
         let own = (!way.is_ambiguous).then_some(way.ip);
         own.into_iter()
             .chain(placeholders)
@@ -306,7 +311,9 @@ impl DockerWatcher {
         let mut addresses: Vec<_> = container.subnets().collect();
         // Try the ingress network last: a swarm task's address there drops even the task's own
         // connections.
-        addresses.sort_by_key(|(network, address)| (*network == INGRESS, address.addr().is_ipv6()));
+        addresses.sort_by_key(|(network, address)| {
+            (*network == SWARM_INGRESS_NETWORK, address.addr().is_ipv6())
+        });
         let ips: Vec<IpAddr> = addresses
             .iter()
             .map(|(_, address)| address.addr())
@@ -352,8 +359,8 @@ impl DockerWatcher {
             // A network whose driver is empty may be a bridge too, since a Docker socket proxy may
             // hide the driver.
             if engine == EngineLocation::Host
-                && target.bridged.len() < ADDRESSES_MAX
-                && ["bridge", ""].contains(&&*self.network(network).await.driver)
+                && target.bridged.len() < TESTED_ADDRESSES_MAX
+                && ["bridge", ""].contains(&&*self.cached_network(network).await.driver)
             {
                 target.bridged.push(address);
             }
@@ -370,7 +377,7 @@ impl DockerWatcher {
             previous => {
                 let current = previous.map(|previous| previous.reachability.ip);
                 target
-                    .test_reachability(current, &bridge_addresses(), FIRST_TIMEOUT)
+                    .test_reachability(current, &bridge_addresses(), FIRST_TEST_TIMEOUT)
                     .await
             }
         };
@@ -413,7 +420,7 @@ impl DockerWatcher {
     /// reachability changed.
     pub(super) fn handle_reachability_step(&mut self, step: IsolationStep) {
         let IsolationStep::Tested(tested) = step else {
-            return self.start_round();
+            return self.start_test_round();
         };
         let (target, way) = *tested;
         let id = short_id(&target.id);
@@ -441,7 +448,7 @@ impl DockerWatcher {
         }
     }
 
-    fn start_round(&mut self) {
+    fn start_test_round(&mut self) {
         let targets = self
             .announced_private_ports()
             .map(|(_, private)| (private.target.clone(), private.reachability.ip));
@@ -470,7 +477,7 @@ impl DockerWatcher {
     }
 
     /// Returns the network with this name, cached. Its driver is empty if the inspection fails.
-    async fn network(&mut self, name: &str) -> &Network {
+    async fn cached_network(&mut self, name: &str) -> &Network {
         if !self.networks.contains_key(name) {
             // A Docker socket proxy may deny the request.
             let network = self.client.network(name).await.unwrap_or_else(|error| {
@@ -484,39 +491,47 @@ impl DockerWatcher {
 
     /// Returns a notice for a container with public ports on a macvlan or ipvlan network in which
     /// this host has no interface. The notice includes a fix if the health check needs a
-    /// connection. For a routed bridge, returns [`unrouted_ports`] instead.
+    /// connection. For a routed bridge, returns [`unrouted_ports_diagnostic`] instead.
     pub(super) async fn isolation_notice(&mut self, container: &Container) -> Option<Diagnostic> {
-        let network = container.label(labels::NETWORK)?;
+        let network = container.label(labels::NETWORK_LABEL)?;
         let mut networks = container.networks();
         let address = networks.find(|(name, _)| *name == network)?.1?;
         let address: IpAddr = address.parse().ok()?;
-        let described = self.network(network).await;
-        if described.is_routed(address) {
-            return unrouted_ports(container, network);
+        let described = self.cached_network(network).await;
+        if described.has_routed_gateway_mode(address) {
+            return unrouted_ports_diagnostic(container, network);
         }
         let driver = described.driver.as_str();
-        let is_isolated = ISOLATED_DRIVERS.contains(&driver) && !has_interface(driver, address);
+        let is_isolated =
+            ISOLATED_DRIVERS.contains(&driver) && !is_routed_via_interface_kind(driver, address);
         let remark = Diagnostic::new(format!(
             "a host cannot connect to its own containers in a {driver} network such as {network:?}: for other \
              hosts to use the service, set HealthCheck=Docker, or AlwaysSuccessful if the container has no \
              HEALTHCHECK; for this host to use it, add a {driver} interface with a route to {address}"
         ));
-        let kind = container.label(labels::CHECK_KIND).unwrap_or_default();
+        let kind = container
+            .label(labels::CHECK_KIND_LABEL)
+            .unwrap_or_default();
         let is_kind = |passive: &&str| passive.eq_ignore_ascii_case(kind);
         is_isolated.then(|| match container.health() {
-            _ if [labels::DOCKER_CHECK, NO_CHECK].iter().any(is_kind) => remark,
-            Some(_) => remark.set_label(labels::CHECK_KIND, labels::DOCKER_CHECK),
-            None => remark.set_label(labels::CHECK_KIND, NO_CHECK),
+            _ if [labels::DOCKER_CHECK_KIND, ALWAYS_PASSING_CHECK_KIND]
+                .iter()
+                .any(is_kind) =>
+            {
+                remark
+            }
+            Some(_) => remark.set_label(labels::CHECK_KIND_LABEL, labels::DOCKER_CHECK_KIND),
+            None => remark.set_label(labels::CHECK_KIND_LABEL, ALWAYS_PASSING_CHECK_KIND),
         })
     }
 }
 
 /// Returns a diagnostic for labelled ports on a routed bridge that Docker's firewall blocks for
 /// other hosts.
-fn unrouted_ports(container: &Container, network: &str) -> Option<Diagnostic> {
+fn unrouted_ports_diagnostic(container: &Container, network: &str) -> Option<Diagnostic> {
     let suffixes = container
         .labels()
-        .filter_map(|(label, _)| label.strip_prefix(SERVICE_PORT));
+        .filter_map(|(label, _)| label.strip_prefix(SERVICE_PORT_LABEL_PREFIX));
     let mut edits = Vec::new();
     for port in suffixes.filter_map(|suffix| suffix.parse::<u16>().ok()) {
         let mut listed = container
@@ -538,7 +553,7 @@ fn unrouted_ports(container: &Container, network: &str) -> Option<Diagnostic> {
 }
 
 /// Whether packets to the address leave through an interface of this kind.
-fn has_interface(kind: &str, address: IpAddr) -> bool {
+fn is_routed_via_interface_kind(kind: &str, address: IpAddr) -> bool {
     let source = source_towards(address);
     let all = interfaces();
     let mut through = all.iter().filter(|interface| interface.kind == kind);

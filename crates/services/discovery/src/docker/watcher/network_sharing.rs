@@ -13,7 +13,7 @@ use super::{
         shared_network::{self, ContainerNetwork},
     },
     DockerWatcher, SessionEnd,
-    problems::warning,
+    problems::container_warning,
     tracked::{ContainerId, EventOverride},
 };
 use crate::Instance;
@@ -78,7 +78,7 @@ impl DockerWatcher {
             }
             NetworkFault::Lost(problem) => (None, vec![problem]),
         };
-        let (id, subject) = (short_id(&container.id), container.subject());
+        let (id, subject) = (short_id(&container.id), container.name_with_short_id());
         self.report.set_diagnostics(id, &subject, state, problems);
         ControlFlow::Break(None)
     }
@@ -107,7 +107,9 @@ impl DockerWatcher {
                     "it has no network: {owner}, which owns the network, was started after {user}"
                 );
                 let command = format!("docker restart {}", shell_quote(user));
-                return Some(NetworkFault::Lost(warning(container, &fault).run(command)));
+                return Some(NetworkFault::Lost(
+                    container_warning(container, &fault).run(command),
+                ));
             }
             (user, user_since) = (owner, since);
         }
@@ -124,7 +126,7 @@ impl DockerWatcher {
         let (short, user) = (short_id(owner), shell_quote(container.display_name()));
         let lost = |fault| {
             let fault = format!("it has no network: container {short}, {fault}");
-            warning(container, &fault)
+            container_warning(container, &fault)
         };
         Some(NetworkFault::Lost(match self.client.inspect(owner).await {
             Ok(inspected) if inspected.running_since.is_none() => {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{
     super::{
         compose,
-        placement::{LABEL, StoredPlacement},
+        placement::{PLACEMENT_LABEL, StoredPlacement},
         project,
     },
     DockerWatcher,
@@ -55,7 +55,9 @@ impl DockerWatcher {
         let known = &mut self.tracked.entry(&container.id).has_service_alias;
         if known.is_none() {
             // After a failure, the next listing asks again.
-            let described = Box::pin(self.client.describe(&container.id)).await.ok()?;
+            let described = Box::pin(self.client.inspect_full(&container.id))
+                .await
+                .ok()?;
             let aliases: Vec<_> = described.network_settings.aliases().cloned().collect();
             *known = Some(compose::has_service_alias(container, &aliases));
         }
@@ -69,10 +71,10 @@ impl DockerWatcher {
         {
             return;
         }
-        let request = Box::pin(self.client.volumes(&[Filter::Label(LABEL)]));
+        let request = Box::pin(self.client.volumes(&[Filter::Label(PLACEMENT_LABEL)]));
         self.placements_state = match with_timeout(LIST_VOLUMES_TIMEOUT, request).await {
             Ok(volumes) => {
-                self.compose_projects.placements = StoredPlacement::latest(&volumes);
+                self.compose_projects.placements = StoredPlacement::latest_by_project(&volumes);
                 PlacementsState::Read
             }
             Err(error) => PlacementsState::Failed(error.to_string()),

@@ -10,7 +10,7 @@ use std::{
 };
 
 use catalog::Timestamp;
-use docker::{Container, EngineError, Listing, short_id};
+use docker::{Container, ContainerListing, EngineError, short_id};
 use problem::{Problem, shell_quote};
 use tokio::time::{Instant, timeout_at};
 
@@ -27,11 +27,11 @@ use crate::{Diagnostic, describe_exit};
 
 /// How long a container must run for its restart loop to count as over. This is Docker's maximum
 /// restart delay.
-const LOOP_OVER_AFTER: Duration = Duration::from_secs(60);
+const RESTART_LOOP_OVER_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of errors listed in a container's problem, and the maximum length of each in
 /// characters.
-const MISTAKES_MAX: usize = 8;
-const MISTAKE_CHARS_MAX: usize = 400;
+const LISTED_ERRORS_MAX: usize = 8;
+const ERROR_CHARS_MAX: usize = 400;
 
 impl DockerWatcher {
     /// Returns the remedy and the command that fix a container's configuration. `has_users` is
@@ -56,7 +56,7 @@ impl DockerWatcher {
                 String::new(),
             );
         }
-        let key = (container.subject(), remedy.clone());
+        let key = (container.name_with_short_id(), remedy.clone());
         if let Some((known_key, advice)) = &self.tracked.entry(&container.id).advice
             && *known_key == key
         {
@@ -93,19 +93,19 @@ impl DockerWatcher {
         &mut self,
         container: &Container,
     ) -> Option<Diagnostic> {
-        let is_named = self.config.naming.name(container) != container.image();
-        let has_ports = container.has_port_labels() || project::name(container).is_some();
+        let is_named = self.config.naming.service_name(container) != container.image();
+        let has_ports = container.has_port_labels() || project::qualified_name(container).is_some();
         if (is_named && has_ports) || labels::is_hidden(container) {
             return None;
         }
         let known = &mut self.tracked.entry(&container.id).variables;
         if known.is_none() && Instant::now() < self.describe_until {
-            let request = self.client.describe(&container.id);
+            let request = self.client.inspect_full(&container.id);
             // After a failure, the next listing asks again.
             let described = timeout_at(self.describe_until, request).await.ok()?.ok()?;
-            *known = Some(variables::select(&described.config.env));
+            *known = Some(variables::select_label_like(&described.config.env));
         }
-        variables::diagnose(container, known.as_ref()?, &self.config.naming)
+        variables::diagnose_misplaced_labels(container, known.as_ref()?, &self.config.naming)
     }
 
     /// On a start event, records whether Docker's restart policy caused it. The exit event cannot
@@ -147,7 +147,7 @@ impl DockerWatcher {
             Err(error) => return matches!(error, EngineError::NotFound { .. }),
         };
         // The events for the container's first exit and restart may still be queued.
-        let lately = Timestamp::from(SystemTime::now()).minus(LOOP_OVER_AFTER);
+        let lately = Timestamp::from(SystemTime::now()).minus(RESTART_LOOP_OVER_AFTER);
         container.ended_at.is_some_and(|at| {
             container.process.is_none()
                 || (container.is_restarted && Timestamp::from_unix_nanos(at.into()) > lately)
@@ -156,7 +156,7 @@ impl DockerWatcher {
 
     /// Whether a container is in a restart loop, and was neither stopped nor removed.
     pub(super) async fn is_still_restarting(&mut self, id: &str) -> bool {
-        let is_listed = |listing: Listing| !listing.containers.is_empty();
+        let is_listed = |listing: ContainerListing| !listing.containers.is_empty();
         self.is_restarting(id) && self.client.list_one(id).await.is_ok_and(is_listed)
     }
 
@@ -168,11 +168,14 @@ impl DockerWatcher {
             && !container.has_port_labels()
             && Box::pin(self.client.last_run(&container.id))
                 .await
-                .is_clean();
+                .did_work_and_succeeded();
         if is_intended || !self.is_service(container) {
             return;
         }
-        let (subject, service) = (container.subject(), self.config.naming.name(container));
+        let (subject, service) = (
+            container.name_with_short_id(),
+            self.config.naming.service_name(container),
+        );
         let id = short_id(&container.id);
         let summary = format!("container {subject} of service {service:?} exits and is restarted");
         let problem = Problem::warning("check", summary).about(id);
@@ -180,12 +183,12 @@ impl DockerWatcher {
         let problem = problem
             .because(format!("it {exit}"))
             .run(logs_command(container));
-        self.tracked.entry(id).restart = Some((Instant::now() + LOOP_OVER_AFTER, problem));
-        self.publish_exits();
+        self.tracked.entry(id).restart = Some((Instant::now() + RESTART_LOOP_OVER_AFTER, problem));
+        self.publish_exit_problems();
     }
 
     /// Publishes the problems of containers that have exited.
-    pub(super) fn publish_exits(&mut self) {
+    pub(super) fn publish_exit_problems(&mut self) {
         let crashed = self
             .announced
             .iter()
@@ -218,7 +221,9 @@ impl DockerWatcher {
     pub(super) fn publish_projects(&mut self) {
         let instances = self.announced.values();
         let containers = instances
-            .filter(|instance| instance.crash.is_none() && labels::is_named(instance))
+            .filter(|instance| {
+                instance.crash.is_none() && labels::has_service_name_or_port(instance)
+            })
             .filter_map(|instance| Some((&*instance.service.name, instance.project.as_deref()?)));
         let mut problems = compose::shared_service_warnings(containers);
         problems.extend(self.placement_read_problem());
@@ -241,19 +246,24 @@ impl DockerWatcher {
 }
 
 /// A warning about a container.
-pub(super) fn warning(container: &Container, fault: &str) -> Problem {
-    let subject = container.subject();
+pub(super) fn container_warning(container: &Container, fault: &str) -> Problem {
+    let subject = container.name_with_short_id();
     Problem::warning("docker", format!("container {subject}: {fault}")).about(subject)
 }
 
 /// Combines a container's diagnostics into one problem, without a remedy; `None` if there are none.
 pub(super) fn config_problem(container: &Container, remarks: &[Diagnostic]) -> Option<Problem> {
-    let truncated = |remark: &Diagnostic| remark.text.chars().take(MISTAKE_CHARS_MAX).collect();
-    let texts: Vec<String> = remarks.iter().take(MISTAKES_MAX).map(truncated).collect();
+    let truncated = |remark: &Diagnostic| remark.text.chars().take(ERROR_CHARS_MAX).collect();
+    let texts: Vec<String> = remarks
+        .iter()
+        .take(LISTED_ERRORS_MAX)
+        .map(truncated)
+        .collect();
     // The details are confidential: a diagnostic may quote `HealthCheckArgs`, and the remedy
     // repeats the container's whole configuration.
-    let headline = warning(container, "its settings are invalid").what;
-    (!texts.is_empty()).then(|| warning(container, &texts.join("; ")).confidential(&headline))
+    let headline = container_warning(container, "its settings are invalid").what;
+    (!texts.is_empty())
+        .then(|| container_warning(container, &texts.join("; ")).confidential(&headline))
 }
 
 /// The problem of a container with [`labels::unpublishable_ports`] on a host without tunnels.
@@ -262,7 +272,7 @@ pub(super) fn needs_tunnel_problem(
     port: u16,
     advertise_ip: IpAddr,
 ) -> Problem {
-    warning(container, &format!("other hosts cannot reach its port {port}"))
+    container_warning(container, &format!("other hosts cannot reach its port {port}"))
         .because(format!(
             "its network does not publish it at {advertise_ip}, this host's address, and without a gossip key there \
              is no tunnel"

@@ -20,7 +20,7 @@ use crate::{Instance, SourceEvent};
 /// A new daemon that does not respond within this time counts as starting. A running daemon
 /// responds to a ping within milliseconds; a starting one takes about a second before it changes
 /// the first port (Docker 20.10).
-const STARTING_AFTER: Duration = Duration::from_millis(200);
+const STARTUP_PING_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Progress of the restart of a daemon that reassigns its containers' ports.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl DockerWatcher {
             mem::replace(&mut self.restart, DaemonRestart::Awaited)
         {
             self.announced = withdrawn;
-            self.publish();
+            self.publish_derived_state();
             for instance in self.announced.values() {
                 self.send(SourceEvent::Apply(instance.clone())).await?;
             }
@@ -89,16 +89,16 @@ impl DockerWatcher {
     /// Withdraws a container for which no exit event arrived.
     pub(super) async fn withdraw(&mut self, id: &str) -> Result<(), SessionEnd> {
         self.tracked.entry(id).on_exit(Instant::now());
-        self.delete(id).await
+        self.delete_instance(id).await
     }
 
     /// While a daemon restart is expected, withdraws all instances if the daemon accepts a ping but
     /// does not respond.
-    pub(super) async fn await_restart(&mut self) -> Result<(), SessionEnd> {
+    pub(super) async fn withdraw_if_daemon_starting(&mut self) -> Result<(), SessionEnd> {
         if !matches!(self.restart, DaemonRestart::Awaited) {
             return Ok(());
         }
-        match self.client.ping(STARTING_AFTER).await {
+        match self.client.ping(STARTUP_PING_TIMEOUT).await {
             // With socket activation, a ping also times out while the old daemon is still stopping
             // its containers. That does not mean that a new daemon is starting.
             Err(EngineError::Timeout(_))
@@ -113,7 +113,7 @@ impl DockerWatcher {
             endpoint = %self.config.endpoint,
             "docker engine starting: withdrawing {} until it lists its containers", pluralize(withdrawn.len(), "instance")
         );
-        self.publish();
+        self.publish_derived_state();
         for id in withdrawn.keys().cloned() {
             self.send(SourceEvent::Delete { id }).await?;
         }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::{
     super::{
         labels,
-        observation::{SocketObserver, Visibility},
+        observation::{ProcessVisibility, SocketObserver},
         project,
     },
     DockerWatcher, SessionEnd,
@@ -20,9 +20,9 @@ use crate::Instance;
 
 /// Maximum time for which a batch of polls may delay event handling. The remaining containers stay
 /// due.
-const BATCH_TIME: Duration = Duration::from_millis(20);
+const POLL_BATCH_BUDGET: Duration = Duration::from_millis(20);
 /// Maximum number of services in a problem.
-const SERVICES_MAX: usize = 4;
+const NAMED_SERVICES_MAX: usize = 4;
 
 impl DockerWatcher {
     /// Polls a container before it is first announced, so that a restarted agent does not withdraw
@@ -38,8 +38,13 @@ impl DockerWatcher {
             .try_inspect(id)
             .await
             .and_then(|inspected| inspected.process);
-        let observation = SocketObserver::new(id, process, container.is_new(), Instant::now());
-        self.tracked.entry(id).observation = poll(vec![observation]).await.pop();
+        let observation = SocketObserver::new(
+            id,
+            process,
+            container.is_up_under_a_minute(),
+            Instant::now(),
+        );
+        self.tracked.entry(id).observation = poll_batch(vec![observation]).await.pop();
         self.schedule_poll();
     }
 
@@ -69,8 +74,10 @@ impl DockerWatcher {
     /// Polls a container's sockets immediately. The caller must announce any change.
     pub(super) async fn reread_sockets(&mut self, id: &str) {
         let known = &mut self.tracked.entry(id).observation;
-        if let Some(observation) = known.take_if(|known| known.visibility == Visibility::Visible) {
-            *known = poll(vec![observation]).await.pop();
+        if let Some(observation) =
+            known.take_if(|known| known.visibility == ProcessVisibility::Visible)
+        {
+            *known = poll_batch(vec![observation]).await.pop();
             self.schedule_poll();
         }
     }
@@ -96,14 +103,14 @@ impl DockerWatcher {
         let now = Instant::now();
         let all = self.observations().map(|(_, observation)| observation);
         let mut due = Vec::from_iter(all.filter(|observation| observation.due_at <= now).cloned());
-        self.forced_reads.assign(&mut due, now);
-        for polled in poll(due).await {
+        self.forced_reads.assign_due_reads(&mut due, now);
+        for polled in poll_batch(due).await {
             let Some(known) = &mut self.tracked.entry(&polled.id).observation else {
                 continue;
             };
             let before = std::mem::replace(known, polled);
             if before.ports() != known.ports() || before.listeners != known.listeners {
-                self.refresh(&before.id).await?;
+                self.refresh_container(&before.id).await?;
             } else if before.visibility != known.visibility {
                 self.publish_projects();
             }
@@ -116,7 +123,7 @@ impl DockerWatcher {
     pub(super) fn hidden_sockets_problem(&self) -> Option<Problem> {
         let hidden = self
             .observations()
-            .filter(|(_, observation)| observation.visibility == Visibility::Hidden);
+            .filter(|(_, observation)| observation.visibility == ProcessVisibility::Hidden);
         let instances = hidden.filter_map(|(id, _)| self.announced.get(id));
         // Skip leaving containers: one that was killed may take a long time to exit.
         let running = instances.filter(|instance| !instance.is_leaving);
@@ -135,7 +142,7 @@ impl DockerWatcher {
         )
         .because(format!(
             "the agent does not see the processes of {}",
-            format_list_up_to(&services, SERVICES_MAX)
+            format_list_up_to(&services, NAMED_SERVICES_MAX)
         ))
         .fix(format!("{remedy}, or list all other ports under `expose:`"));
         Some(problem)
@@ -149,15 +156,15 @@ impl DockerWatcher {
     }
 }
 
-/// Polls the containers on a blocking thread until [`BATCH_TIME`] is used up, and at least the
-/// first one.
-async fn poll(mut observations: Vec<SocketObserver>) -> Vec<SocketObserver> {
+/// Polls the containers on a blocking thread until [`POLL_BATCH_BUDGET`] is used up, and at least
+/// the first one.
+async fn poll_batch(mut observations: Vec<SocketObserver>) -> Vec<SocketObserver> {
     let now = Instant::now();
     let polled = sys::task::spawn_blocking(move || {
         let start = std::time::Instant::now();
         for observation in &mut observations {
             observation.poll(now);
-            if start.elapsed() > BATCH_TIME {
+            if start.elapsed() > POLL_BATCH_BUDGET {
                 break;
             }
         }

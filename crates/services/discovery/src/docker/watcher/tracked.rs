@@ -25,7 +25,7 @@ use super::{
 use crate::EngineHealth;
 
 /// Time after which listings are expected to reflect an event.
-const SETTLED_AFTER: Duration = Duration::from_secs(2);
+const LISTING_LAG_MAX: Duration = Duration::from_secs(2);
 
 /// The short ID of a container, which is also that of its instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -108,7 +108,7 @@ pub(super) enum ListedState {
 
 /// Difference between a listing and an event that it should reflect by now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Contradiction {
+pub(super) enum ListingContradiction {
     /// The container has exited but is still listed as running. Docker may just be slow.
     StillListed,
     /// The container received a stop signal but did not exit.
@@ -166,7 +166,7 @@ impl TrackedContainers {
         &mut self,
         listing: &BTreeMap<&str, ListedState>,
         now: Instant,
-    ) -> Vec<(ContainerId, Contradiction)> {
+    ) -> Vec<(ContainerId, ListingContradiction)> {
         let mut contradictions = Vec::new();
         self.0.retain(|id, tracked| {
             let Some(listed) = listing.get(id.as_str()) else {
@@ -196,7 +196,7 @@ impl TrackedContainer {
     /// Records an exit event.
     pub(super) fn on_exit(&mut self, now: Instant) {
         self.is_stopped |= self.is_stopping(now);
-        self.event_override = Some((EventOverride::Ended, now + SETTLED_AFTER));
+        self.event_override = Some((EventOverride::Ended, now + LISTING_LAG_MAX));
         self.health = KnownHealth::Unknown;
         self.connected_at = None;
         self.private = None;
@@ -204,7 +204,7 @@ impl TrackedContainer {
     }
 
     /// Applies a listing made now.
-    fn apply_listing(&mut self, listed: ListedState, now: Instant) -> Option<Contradiction> {
+    fn apply_listing(&mut self, listed: ListedState, now: Instant) -> Option<ListingContradiction> {
         let in_effect = self.event_override(now);
         let ListedState::Running { has_health } = listed else {
             *self = Self {
@@ -225,8 +225,8 @@ impl TrackedContainer {
         }
         let (expired, _) = self.event_override.take_if(|(_, until)| *until <= now)?;
         match expired {
-            EventOverride::Ended => Some(Contradiction::StillListed),
-            EventOverride::Stopping | EventOverride::Killed => Some(Contradiction::Survived),
+            EventOverride::Ended => Some(ListingContradiction::StillListed),
+            EventOverride::Stopping | EventOverride::Killed => Some(ListingContradiction::Survived),
             EventOverride::Paused | EventOverride::Resumed => None,
         }
     }
@@ -242,7 +242,7 @@ impl TrackedContainer {
             true => EventOverride::Paused,
             false => EventOverride::Resumed,
         };
-        self.event_override = Some((state, now + SETTLED_AFTER));
+        self.event_override = Some((state, now + LISTING_LAG_MAX));
     }
 
     /// Records that the container has received a stop signal, and has until `until` to exit.
@@ -288,13 +288,13 @@ mod tests {
         let now = Instant::now();
         let mut tracked = TrackedContainer::default();
         tracked.on_exit(now);
-        assert_eq!(tracked.override_end(), Some(now + SETTLED_AFTER));
+        assert_eq!(tracked.override_end(), Some(now + LISTING_LAG_MAX));
         assert_eq!(tracked.apply_listing(RUNNING, now), None);
         assert_eq!(tracked.event_override(now), Some(EventOverride::Ended));
-        let later = now + SETTLED_AFTER;
+        let later = now + LISTING_LAG_MAX;
         assert_eq!(tracked.event_override(later), None);
         let contradiction = tracked.apply_listing(RUNNING, later);
-        assert_eq!(contradiction, Some(Contradiction::StillListed));
+        assert_eq!(contradiction, Some(ListingContradiction::StillListed));
         assert_eq!(tracked.override_end(), None);
         tracked.on_exit(later);
         assert_eq!(tracked.apply_listing(ListedState::Stopped, later), None);
@@ -316,7 +316,7 @@ mod tests {
         assert_eq!(tracked.apply_listing(RUNNING, late), None);
         assert_eq!(tracked.event_override(late), Some(EventOverride::Stopping));
         let contradiction = tracked.apply_listing(RUNNING, until);
-        assert_eq!(contradiction, Some(Contradiction::Survived));
+        assert_eq!(contradiction, Some(ListingContradiction::Survived));
         assert_eq!(tracked.event_override(until), None);
         assert!(!tracked.is_stopped);
     }
@@ -354,7 +354,7 @@ mod tests {
                     0 => tracked.on_start(),
                     1 => tracked.on_exit(now),
                     2 => tracked.set_paused(true, now),
-                    3 => tracked.set_stopping(now + SETTLED_AFTER),
+                    3 => tracked.set_stopping(now + LISTING_LAG_MAX),
                     _ => tracked.connected_at = Some(SystemTime::UNIX_EPOCH),
                 }
             }

@@ -35,7 +35,7 @@ fn write(directory: &Path, cluster: &Value, user: &Value) -> PathBuf {
 }
 
 async fn read(path: &Path) -> Result<ClusterCredentials, String> {
-    super::read(path, &mut PluginRunner::default()).await
+    read_credentials(path, &mut PluginRunner::default()).await
 }
 
 /// Lists the cluster of a kubeconfig, and returns the number of instances.

@@ -11,7 +11,7 @@ use super::{
 };
 
 fn list_watch(from_cache: bool) -> ListWatch<Node> {
-    ListWatch::new(Selection {
+    ListWatch::new(ObjectSelection {
         namespace: None,
         labels: Some("a,b!=c".to_owned()),
         fields: None,
@@ -130,7 +130,7 @@ fn follows_recorded_pod_lifecycle() {
     let (empty, life) = (body("list-empty"), body("watch-pod-life"));
     list_watch.receive_page(empty.as_bytes()).unwrap();
     list_watch.start_watch();
-    list_watch.receive(life.as_bytes()).unwrap();
+    list_watch.receive_watch_bytes(life.as_bytes()).unwrap();
     let mut states = Vec::new();
     while let Some(event) = list_watch.pop_event() {
         states.push(match event {
@@ -164,7 +164,7 @@ fn interrupted_watch_yields_each_change_once() {
         let mut list_watch = listed();
         let (before, _) = all.as_bytes().split_at(cut);
         for part in before.chunks(7) {
-            list_watch.receive(part).unwrap();
+            list_watch.receive_watch_bytes(part).unwrap();
         }
         // The next watch receives all changes after the version that it requests.
         let version: u32 = position(&list_watch).unwrap().parse().unwrap();
@@ -172,7 +172,7 @@ fn interrupted_watch_yields_each_change_once() {
         let versions = [6, 8, 9];
         let rest = lines.iter().zip(versions).filter(|entry| entry.1 > version);
         for (line, _) in rest {
-            list_watch.receive(line.as_bytes()).unwrap();
+            list_watch.receive_watch_bytes(line.as_bytes()).unwrap();
         }
         let events = drain(&mut list_watch);
         assert_eq!(events, ["apply ä", "apply ä", "delete ä"], "cut at {cut}");
@@ -184,7 +184,7 @@ fn interrupted_watch_yields_each_change_once() {
 fn bookmark_advances_the_version_without_an_event() {
     let mut list_watch = listed();
     list_watch
-        .receive(line("BOOKMARK", "", 70).as_bytes())
+        .receive_watch_bytes(line("BOOKMARK", "", 70).as_bytes())
         .unwrap();
     assert!(list_watch.pop_event().is_none());
     assert_eq!(position(&list_watch).as_deref(), Some("70"));
@@ -198,7 +198,9 @@ fn expired_watch_causes_a_new_listing() {
 
     let mut interrupted = listed();
     let stream = line("ADDED", "a", 6) + &body("watch-410-cache");
-    let error = interrupted.receive(stream.as_bytes()).unwrap_err();
+    let error = interrupted
+        .receive_watch_bytes(stream.as_bytes())
+        .unwrap_err();
     assert!(matches!(error, WatchError::Expired), "{error}");
     assert_eq!(drain(&mut interrupted), ["apply a"]);
 
@@ -221,7 +223,7 @@ fn other_errors_keep_the_version() {
     assert_eq!(error, "HTTP status 502: <html>");
     let error = json!({ "type": "ERROR", "object": { "code": 500, "message": "etcd" } });
     let error = list_watch
-        .receive(format!("{error}\n").as_bytes())
+        .receive_watch_bytes(format!("{error}\n").as_bytes())
         .unwrap_err();
     assert_eq!(error.to_string(), "HTTP status 500: etcd");
     assert_eq!(position(&list_watch).as_deref(), Some("5"));
@@ -232,7 +234,7 @@ fn malformed_response_causes_a_new_listing() {
     let too_long = "x".repeat(OBJECT_BYTES_MAX + 1);
     for odd in ["no JSON\n", "{}\n", &too_long] {
         let mut list_watch = listed();
-        list_watch.receive(odd.as_bytes()).unwrap_err();
+        list_watch.receive_watch_bytes(odd.as_bytes()).unwrap_err();
         assert_eq!(position(&list_watch), None);
     }
     let mut list_watch = list_watch(false);

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use crate::{
-    check::{Check, CheckDefaults, CheckPlan, plan},
+    check::{Check, CheckDefaults, CheckPlan, build_plan},
     tests::instance,
 };
 use catalog::Port;
@@ -37,7 +37,7 @@ fn container(ports: &[(&str, u16, u16, u16)], kind: Option<&str>, args: &str) ->
 
 fn planned(instance: &Instance) -> CheckPlan {
     let (ip, interval) = ([10, 20, 0, 11].into(), Duration::from_secs(3));
-    plan(
+    build_plan(
         instance,
         &CheckDefaults::new(ip, [192, 168, 168, 168].into(), "/", interval, interval),
     )

@@ -22,7 +22,7 @@ fn one_passed_check_among_the_instances_is_enough() {
     let own = [Failed, Passed, Pending].map(|check| contender(&web, check));
     agent
         .local_claims
-        .decide(&claim(&web), &own, &[], |_| false, agent.start);
+        .decide_claim(&claim(&web), &own, &[], |_| false, agent.start);
     assert_eq!(agent.local_state(), Some(Holding));
 }
 

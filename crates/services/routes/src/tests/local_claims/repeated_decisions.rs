@@ -15,7 +15,7 @@ fn only_a_new_claim_state_has_to_be_announced() {
         let has_changed =
             agent
                 .local_claims
-                .decide(&claim(&web), &own, records, |_| false, agent.start);
+                .decide_claim(&claim(&web), &own, records, |_| false, agent.start);
         assert_eq!(has_changed, is_new, "{check:?} {records:?}");
     }
 }

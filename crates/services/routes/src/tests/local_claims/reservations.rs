@@ -48,7 +48,9 @@ fn reservation_does_not_hold_back_the_same_program_under_a_new_name() {
     ] {
         // The new instance may start before or after the end of the former one.
         for mut agent in [Agent::new(), Agent::behind(&former)] {
-            agent.local_claims.note_end(&former, was, agent.now());
+            agent
+                .local_claims
+                .record_instance_end(&former, was, agent.now());
             agent.see(Status::Alive, ended(former.clone()));
             let web = web();
             let own = LocalClaimant {
@@ -75,7 +77,7 @@ fn waiting_rival_of_this_host_does_not_overtake_a_renamed_program() {
     );
     agent
         .local_claims
-        .note_end(&former, Workload::Static, agent.now());
+        .record_instance_end(&former, Workload::Static, agent.now());
     agent.see(Status::Alive, ended(former));
     let web = web();
     let own = LocalClaimant {
@@ -94,7 +96,7 @@ fn renamed_program_waits_for_the_reservation_of_a_third_service() {
     agent.see(Status::Alive, ended(wiki()));
     agent
         .local_claims
-        .note_end(&former, Workload::Static, agent.now());
+        .record_instance_end(&former, Workload::Static, agent.now());
     agent.see(Status::Alive, ended(former));
     let web = web();
     let own = LocalClaimant {

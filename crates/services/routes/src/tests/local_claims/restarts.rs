@@ -59,7 +59,7 @@ fn instance_with_an_unknown_past_contends_by_age_with_a_possible_junior() {
             announced,
             ..contender(&web, Passed)
         };
-        agent.local_claims.decide(
+        agent.local_claims.decide_claim(
             &claim(&web),
             &[own],
             &[&holder],

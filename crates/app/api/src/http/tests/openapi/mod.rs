@@ -77,7 +77,7 @@ fn refine(schemas: &mut Value) {
         (
             "Changes",
             "changes",
-            json!({ "maxItems": crate::http::CHANGES_MAX }),
+            json!({ "maxItems": crate::http::RETAINED_CHANGES_MAX }),
         ),
         ("Source", "since", named("Time")),
         ("Source", "state", json!({ "enum": states })),

@@ -99,10 +99,10 @@ proptest! {
     fn any_state_converges_to_the_desired_one(observed in observed(), wanted in desired_backends()) {
         // The first plan may free pools for the second.
         let mut after = observed.clone();
-        for command in plan(&observed, &wanted).changes {
+        for command in plan_commands(&observed, &wanted).changes {
             after.apply(&command);
         }
-        let first = plan(&after, &wanted);
+        let first = plan_commands(&after, &wanted);
         for command in &first.changes {
             after.apply(command);
         }
@@ -115,7 +115,7 @@ proptest! {
             prop_assert_eq!(reached(&after, *port), Some(addresses));
             let pool: Pool = after.ports[port].first().unwrap().parse().unwrap();
             prop_assert_eq!(pool.kind, desired_backend.kind);
-            for servers in pool.with_grpc().filter_map(|pool| after.pools.get(&pool)) {
+            for servers in pool.with_grpc_counterpart().filter_map(|pool| after.pools.get(&pool)) {
                 let ready = servers.values().filter(|server| server.state == ServerState::Ready);
                 let weights: BTreeMap<_, _> = ready.map(|server| (server.address, server.weight)).collect();
                 let expected = desired_backend.targets.iter();
@@ -125,13 +125,13 @@ proptest! {
         }
         prop_assert!(after.ports.keys().all(|port| wanted.contains_key(port)));
         prop_assert!(after.invalid_entries.is_empty());
-        let second = plan(&after, &wanted);
+        let second = plan_commands(&after, &wanted);
         prop_assert_eq!(second.changes, vec![]);
         // The remaining servers are deleted as soon as their connections have ended.
         for command in &second.cleanup {
             after.apply(command);
         }
-        let third = plan(&after, &wanted);
+        let third = plan_commands(&after, &wanted);
         prop_assert_eq!(third.cleanup, vec![]);
         prop_assert_eq!(&third.unplaced, &first.unplaced);
         let is_ready = |server: &ObservedServer| server.state == ServerState::Ready;
@@ -142,11 +142,11 @@ proptest! {
     fn port_never_leads_to_another_service(before in desired_backends(), wanted in desired_backends()) {
         let pools = Pool::all(3, 3);
         let mut observed = expected_state(&ObservedState::default(), &before, pools);
-        let mut commands = std::collections::VecDeque::from(plan(&observed, &wanted).changes);
+        let mut commands = std::collections::VecDeque::from(plan_commands(&observed, &wanted).changes);
         while let Some(command) = commands.pop_front() {
             observed.apply(&command);
             if commands.is_empty() {
-                commands.extend(plan(&observed, &wanted).changes);
+                commands.extend(plan_commands(&observed, &wanted).changes);
             }
             for port in observed.ports.keys().copied().collect::<Vec<_>>() {
                 let reached = reached(&observed, port).unwrap();
@@ -162,7 +162,7 @@ proptest! {
     #[test]
     fn unchanged_server_gets_no_command(before in desired_backends(), wanted in desired_backends()) {
         let observed = expected_state(&ObservedState::default(), &before, Pool::all(6, 6));
-        let plan = plan(&observed, &wanted);
+        let plan = plan_commands(&observed, &wanted);
         let commands: String = plan.changes.iter().chain(&plan.cleanup).map(|command| format!("{command}  \n")).collect();
         for (port, desired_backend) in &wanted {
             let Some(old) = before.get(port).filter(|old| old.kind == desired_backend.kind) else { continue };
@@ -211,7 +211,7 @@ fn shared_address_is_one_server_with_the_largest_weight() {
 fn unchanged_state_needs_no_command() {
     let wanted = backends(&[(80, PoolKind::Http, &[0, 5]), (90, PoolKind::Tcp, &[0, 5])]);
     let observed = expected_state(&ObservedState::default(), &wanted, Pool::all(2, 2));
-    assert_eq!(plan(&observed, &wanted), Plan::default());
+    assert_eq!(plan_commands(&observed, &wanted), Plan::default());
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn ports_without_a_free_pool_are_reported() {
     let wanted = backends(&[80, 81, 82].map(|port| (port, PoolKind::Tcp, &[0][..])));
     let observed = expected_state(&ObservedState::default(), &wanted, Pool::all(5, 2));
     assert_eq!(observed.ports.keys().copied().collect::<Vec<_>>(), [80, 81]);
-    let plan = plan(&observed, &wanted);
+    let plan = plan_commands(&observed, &wanted);
     assert_eq!(plan.changes, []);
     assert_eq!(plan.unplaced, BTreeMap::from([(82, PoolKind::Tcp)]));
 }
@@ -229,7 +229,7 @@ fn returning_endpoint_is_enabled_while_it_drains() {
     let both = backends(&[(80, PoolKind::Tcp, &[0, 1])]);
     let one = backends(&[(80, PoolKind::Tcp, &[0])]);
     let mut observed = expected_state(&ObservedState::default(), &both, Pool::all(0, 1));
-    let leaving = plan(&observed, &one);
+    let leaving = plan_commands(&observed, &one);
     let pool: Pool = "t0".parse().unwrap();
     let name = || "node-a-1".to_owned();
     assert_eq!(leaving.changes, [RuntimeCommand::Disable(pool, name())]);
@@ -238,7 +238,7 @@ fn returning_endpoint_is_enabled_while_it_drains() {
         [RuntimeCommand::DeleteServer(pool, name())]
     );
     observed.apply(&leaving.changes[0]);
-    let returning = plan(&observed, &both);
+    let returning = plan_commands(&observed, &both);
     assert_eq!(returning.changes, [RuntimeCommand::Enable(pool, name())]);
 }
 

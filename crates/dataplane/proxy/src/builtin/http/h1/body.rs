@@ -11,7 +11,7 @@ use tokio::task::coop;
 
 use super::{
     buffer::{BUFFER_BYTES, ReadBuffer},
-    chunks::{BodyEncoding, ChunkError, ChunkedDecoder, Sender, parse_trailers},
+    chunks::{BodyEncoding, BodySender, ChunkError, ChunkedDecoder, parse_trailers},
     head::Framing,
     socket::{Reader, Writer},
 };
@@ -20,7 +20,7 @@ use crate::builtin::tcp::copy::{self, CopyError};
 /// Body that is read from one connection and written to another.
 #[derive(Debug)]
 pub(super) struct BodyRelay {
-    left: Remaining,
+    left: RemainingBody,
     encoding: BodyEncoding,
     /// Bytes of data so far, without framing.
     pub(super) data_bytes: u64,
@@ -29,7 +29,7 @@ pub(super) struct BodyRelay {
 }
 
 #[derive(Debug)]
-enum Remaining {
+enum RemainingBody {
     Nothing,
     Length(u64),
     Chunks(ChunkedDecoder),
@@ -37,12 +37,12 @@ enum Remaining {
 }
 
 impl BodyRelay {
-    pub(super) fn new(sender: Sender, framing: Framing, form: BodyEncoding) -> Self {
+    pub(super) fn new(sender: BodySender, framing: Framing, form: BodyEncoding) -> Self {
         let left = match framing {
-            Framing::Empty => Remaining::Nothing,
-            Framing::Length(length) => Remaining::Length(length),
-            Framing::Chunked => Remaining::Chunks(ChunkedDecoder::new(sender)),
-            Framing::UntilEnd => Remaining::UntilEnd,
+            Framing::Empty => RemainingBody::Nothing,
+            Framing::Length(length) => RemainingBody::Length(length),
+            Framing::Chunked => RemainingBody::Chunks(ChunkedDecoder::new(sender)),
+            Framing::UntilEnd => RemainingBody::UntilEnd,
         };
         Self {
             left,
@@ -53,40 +53,40 @@ impl BodyRelay {
     }
 
     pub(super) fn is_finished(&self) -> bool {
-        matches!(self.left, Remaining::Nothing)
+        matches!(self.left, RemainingBody::Nothing)
     }
 
     /// Moves the received part of the body to `out`.
     ///
     /// # Errors
     /// When the received bytes are not a valid body.
-    pub(super) fn advance(
+    pub(super) fn move_buffered_bytes(
         &mut self,
         read_buffer: &mut ReadBuffer,
         out: &mut Vec<u8>,
     ) -> Result<(), ChunkError> {
         let bytes = read_buffer.bytes();
         match &mut self.left {
-            Remaining::Nothing => {}
-            Remaining::Length(left) => {
+            RemainingBody::Nothing => {}
+            RemainingBody::Length(left) => {
                 let count =
                     usize::try_from(*left).map_or(bytes.len(), |left| left.min(bytes.len()));
                 out.extend_from_slice(&bytes[..count]);
                 read_buffer.consume(count);
                 self.record_relayed(count as u64);
             }
-            Remaining::Chunks(chunks) => {
-                let count = chunks.advance(bytes, self.encoding, out)?;
+            RemainingBody::Chunks(chunks) => {
+                let count = chunks.decode(bytes, self.encoding, out)?;
                 self.data_bytes = chunks.data_bytes;
                 if chunks.is_finished()
-                    && let Remaining::Chunks(chunks) =
-                        std::mem::replace(&mut self.left, Remaining::Nothing)
+                    && let RemainingBody::Chunks(chunks) =
+                        std::mem::replace(&mut self.left, RemainingBody::Nothing)
                 {
                     self.trailers = chunks.into_trailers();
                 }
                 read_buffer.consume(count);
             }
-            Remaining::UntilEnd => {
+            RemainingBody::UntilEnd => {
                 let count = bytes.len();
                 self.encoding.write_data(out, bytes);
                 read_buffer.consume(count);
@@ -106,7 +106,10 @@ impl BodyRelay {
         if from.buffer.is_empty() && ready!(from.poll_fill(cx, true))? == 0 {
             return Poll::Ready(self.handle_eof(out));
         }
-        Poll::Ready(self.advance(from.buffer, out).map_err(io::Error::other))
+        Poll::Ready(
+            self.move_buffered_bytes(from.buffer, out)
+                .map_err(io::Error::other),
+        )
     }
 
     /// Relays the body to its end, after the bytes in `out`, which is empty then. Calls `on_sent`
@@ -138,7 +141,7 @@ impl BodyRelay {
                 to.counter.fetch_add(count as u64, Relaxed);
                 on_sent(count);
             };
-            from.half.acknowledge();
+            from.half.send_quick_ack();
             let mut left = most;
             let copied = copy::copy_up_to(from.half, to.half, &mut left, moved).await;
             self.record_relayed(most - left);
@@ -167,10 +170,10 @@ impl BodyRelay {
 
     fn record_relayed(&mut self, count: u64) {
         self.data_bytes += count;
-        if let Remaining::Length(left) = &mut self.left {
+        if let RemainingBody::Length(left) = &mut self.left {
             *left -= count;
             if *left == 0 {
-                self.left = Remaining::Nothing;
+                self.left = RemainingBody::Nothing;
             }
         }
     }
@@ -182,21 +185,21 @@ impl BodyRelay {
 
     /// Handles EOF from the sender, which is an error unless EOF delimits the body.
     fn handle_eof(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
-        if !matches!(self.left, Remaining::UntilEnd) {
+        if !matches!(self.left, RemainingBody::UntilEnd) {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         if self.encoding != BodyEncoding::Plain {
             out.extend_from_slice(b"0\r\n\r\n");
         }
-        self.left = Remaining::Nothing;
+        self.left = RemainingBody::Nothing;
         Ok(())
     }
 
     /// Number of body bytes that can be copied without parsing; `None` if that is not worthwhile.
     fn passthrough_bytes(&self) -> Option<u64> {
         match self.left {
-            Remaining::Length(left) if left >= BUFFER_BYTES as u64 => Some(left),
-            Remaining::UntilEnd if self.encoding == BodyEncoding::Plain => Some(u64::MAX),
+            RemainingBody::Length(left) if left >= BUFFER_BYTES as u64 => Some(left),
+            RemainingBody::UntilEnd if self.encoding == BodyEncoding::Plain => Some(u64::MAX),
             _ => None,
         }
     }

@@ -16,7 +16,7 @@ use hyper::{
 
 use super::{
     super::{
-        exchange::Exchange,
+        exchange::HttpExchange,
         h2::{
             body::{self, BodyPart, BodySource, H2Body},
             client::{H2Client, H2Request},
@@ -27,25 +27,25 @@ use super::{
     },
     body::BodyRelay,
     buffer::WriteBuffer,
-    chunks::{BodyEncoding, Sender},
+    chunks::{BodyEncoding, BodySender},
     endpoint::H1Endpoint,
     endpoint_connection::H1Connection,
     head::{Framing, write_field},
-    request::TE_TRAILERS,
+    request::TE_TRAILERS_HEADERS,
     response::{ParsedHead, parse_head},
     socket::{Reader, Writer},
 };
 use crate::builtin::{
     http::{
         error_responses::ProxyError,
-        header_fields::{Field, authenticates_connection},
+        header_fields::{HeaderKind, authenticates_connection},
     },
     tcp::copy::CopyError,
     upstream::h1_pool::KeepAlive,
 };
 
 /// Response head, with the framing of its body.
-pub(in super::super) struct BridgedHead {
+pub(in super::super) struct BridgedResponseHead {
     parts: response::Parts,
     framing: Framing,
     keep_alive: Option<KeepAlive>,
@@ -55,44 +55,51 @@ pub(in super::super) struct BridgedHead {
 ///
 /// # Errors
 /// When the endpoint does not respond.
-pub(in super::super) async fn forward(
+pub(in super::super) async fn forward_over_http1(
     client: &mut H2Client<'_>,
     request: &mut H2Request,
-    exchange: &mut Exchange<'_>,
+    exchange: &mut HttpExchange<'_>,
     attempt: &Attempt<'_>,
 ) -> Result<(), AttemptError> {
     let mut link = H1Connection::open(attempt, Instant::now(), None).await?;
     let failed = move |failure| attempt.record_failure(failure, link.is_fresh);
     // All requests of an HTTP/2 client share the endpoint connections, so connection-based
     // authentication (NTLM, Negotiate) lasts for this request only.
-    let _login = is_login(&request.head.headers).then(|| link.log_in(attempt.upstream()));
+    let _login = has_connection_auth(&request.head.headers)
+        .then(|| link.reserve_for_auth(attempt.upstream()));
     let progress = UploadProgress::new(!request.body.is_empty());
     let mut out = WriteBuffer::new();
     let form = write_request(&request.head, !progress.has_body, &mut out);
     let keep_alive = {
         let (mut endpoint, to) = H1Endpoint::new(&mut link, attempt, &mut out, &progress);
-        let sending =
-            pin!(async { progress.end(send_body(&mut request.body, form, &to, &progress).await) });
+        let sending = pin!(async {
+            progress.record_end(send_body(&mut request.body, form, &to, &progress).await)
+        });
         let mut upload = Upload::new(sending, &progress);
-        let waiting =
-            exchange.await_head(attempt, client, &mut endpoint, &mut upload, Instant::now());
+        let waiting = exchange.await_response_head(
+            attempt,
+            client,
+            &mut endpoint,
+            &mut upload,
+            Instant::now(),
+        );
         let head = waiting.await.map_err(failed)?;
         if head.parts.status == StatusCode::SWITCHING_PROTOCOLS {
             // HTTP/2 has no upgrade.
             return Err(failed(ProxyError::unrequested_upgrade().into()));
         }
         if head.keep_alive.is_none() {
-            progress.record_closing();
+            progress.record_endpoint_closing();
         }
         let mut body = ResponseBody {
             from: endpoint.from,
-            relay: BodyRelay::new(Sender::Endpoint, head.framing, BodyEncoding::Plain),
+            relay: BodyRelay::new(BodySender::Endpoint, head.framing, BodyEncoding::Plain),
         };
         let relaying = client.send_response(head.parts, &mut body, &mut upload, exchange, attempt);
         let is_reusable = relaying.await;
         head.keep_alive.filter(|_| is_reusable)
     };
-    link.finish(keep_alive, &progress, Instant::now(), attempt);
+    link.pool_if_reusable(keep_alive, &progress, Instant::now(), attempt);
     Ok(())
 }
 
@@ -100,13 +107,13 @@ pub(in super::super) async fn forward(
 pub(in super::super) fn read_head(
     bytes: &[u8],
     client: &mut H2Client<'_>,
-) -> ParseResult<Option<BridgedHead>> {
+) -> ParseResult<Option<BridgedResponseHead>> {
     parse_head(bytes, client.is_head, |head| {
         if head.is_interim() {
             client.send_interim(to_http2(&head));
             return None;
         }
-        Some(BridgedHead {
+        Some(BridgedResponseHead {
             parts: to_http2(&head),
             framing: head.framing,
             keep_alive: head.keep_alive,
@@ -115,7 +122,7 @@ pub(in super::super) fn read_head(
 }
 
 /// Returns whether credentials authenticate the connection to the endpoint.
-fn is_login(fields: &HeaderMap) -> bool {
+fn has_connection_auth(fields: &HeaderMap) -> bool {
     let names = [header::AUTHORIZATION, header::PROXY_AUTHORIZATION];
     let mut credentials = names.iter().filter_map(|name| fields.get(name));
     credentials.any(|value| authenticates_connection(value.as_bytes()))
@@ -129,7 +136,7 @@ fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> Bo
     }
     for (name, value) in &head.headers {
         if name == header::TE {
-            out.extend_from_slice(TE_TRAILERS);
+            out.extend_from_slice(TE_TRAILERS_HEADERS);
         } else {
             write_field(out, name.as_str(), value.as_bytes());
         }
@@ -178,7 +185,7 @@ async fn send_body(
             }
             out.extend_from_slice(b"\r\n");
         }
-        let written = body::coalesce_while(body, to.write(&out)).await;
+        let written = body::run_while_coalescing_frames(body, to.write(&out)).await;
         written.map_err(CopyError::To)?;
         progress.record_data(out.len());
     }
@@ -195,10 +202,10 @@ fn to_http2(head: &ParsedHead<'_>) -> response::Parts {
         Version::HTTP_10
     };
     for (field, kind) in head.fields.iter().zip(head.facts.kinds) {
-        if *kind == Field::ContentLength {
+        if *kind == HeaderKind::ContentLength {
             continue;
         }
-        append(&mut parts.headers, field);
+        append_header(&mut parts.headers, field);
     }
     let is_framed = !head.facts.is_chunked && !matches!(head.status, 100..200 | 204);
     if let Some(length) = head.facts.length.filter(|_| is_framed) {
@@ -208,7 +215,7 @@ fn to_http2(head: &ParsedHead<'_>) -> response::Parts {
 }
 
 /// Adds a parsed field. A field that is invalid in HTTP/2 is dropped.
-fn append(fields: &mut HeaderMap, field: &httparse::Header<'_>) {
+fn append_header(fields: &mut HeaderMap, field: &httparse::Header<'_>) {
     if let Ok(name) = HeaderName::from_bytes(field.name.as_bytes())
         && let Ok(value) = HeaderValue::from_bytes(field.value)
     {
@@ -235,7 +242,7 @@ impl BodySource for ResponseBody<'_> {
         if self.relay.is_finished() {
             let mut trailers = HeaderMap::new();
             for field in &self.relay.trailers() {
-                append(&mut trailers, field);
+                append_header(&mut trailers, field);
             }
             return Poll::Ready(Ok(BodyPart::Trailers(trailers)));
         }

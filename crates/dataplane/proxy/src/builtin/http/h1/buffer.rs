@@ -11,19 +11,19 @@ use std::{
 
 use super::{
     super::head_error::{HeadError, ParseResult},
-    head::{check_length, may_contain_end},
+    head::{check_head_length, may_contain_head_end},
 };
 use crate::builtin::link::Socket;
 
 /// Size of one read, in bytes. Only a longer head makes a buffer grow.
 pub(super) const BUFFER_BYTES: usize = 16 * 1024;
 /// Maximum number of spare buffers of each kind that a thread keeps.
-const SPARE_MAX: usize = 32;
+const SPARE_BUFFERS_MAX: usize = 32;
 /// Maximum capacity of a write buffer that is kept, in bytes.
-const SPARE_BYTES_MAX: usize = 2 * BUFFER_BYTES;
+const SPARE_BUFFER_BYTES_MAX: usize = 2 * BUFFER_BYTES;
 
 thread_local! {
-    static SPARE: RefCell<SpareBuffers> = const {
+    static SPARE_BUFFERS: RefCell<SpareBuffers> = const {
         RefCell::new(SpareBuffers { inputs: Vec::new(), outputs: Vec::new() })
     };
 }
@@ -64,8 +64,8 @@ impl ReadBuffer {
         if examined == bytes.len() {
             return Ok(None);
         }
-        if examined > 0 && !may_contain_end(bytes, examined) {
-            return check_length(bytes).map(|()| None);
+        if examined > 0 && !may_contain_head_end(bytes, examined) {
+            return check_head_length(bytes).map(|()| None);
         }
         let Some((length, head)) = parse(bytes)? else {
             return Ok(None);
@@ -80,7 +80,7 @@ impl ReadBuffer {
         self.start += count;
         debug_assert!(self.start <= self.end, "no more is used than is there");
         if self.is_empty() {
-            self.release();
+            self.return_to_pool();
         }
     }
 
@@ -97,14 +97,14 @@ impl ReadBuffer {
             self.end += count;
         }
         if self.is_empty() {
-            self.release();
+            self.return_to_pool();
         }
         polled
     }
 
     fn ensure_capacity(&mut self) {
         if self.buffer.is_empty() {
-            let spare = SPARE.with_borrow_mut(|spare| spare.inputs.pop());
+            let spare = SPARE_BUFFERS.with_borrow_mut(|spare| spare.inputs.pop());
             self.buffer = spare.unwrap_or_else(|| vec![0; BUFFER_BYTES].into_boxed_slice());
             count_checked_out(1);
         } else if self.end == self.buffer.len() {
@@ -120,7 +120,7 @@ impl ReadBuffer {
         }
     }
 
-    fn release(&mut self) {
+    fn return_to_pool(&mut self) {
         (self.start, self.end) = (0, 0);
         let buffer = std::mem::take(&mut self.buffer);
         if !buffer.is_empty() {
@@ -128,9 +128,9 @@ impl ReadBuffer {
         }
         if buffer.len() == BUFFER_BYTES {
             // `try_with` fails only while the thread exits, when it needs no spare buffers.
-            let _ = SPARE.try_with(|spare| {
+            let _ = SPARE_BUFFERS.try_with(|spare| {
                 let inputs = &mut spare.borrow_mut().inputs;
-                if inputs.len() < SPARE_MAX {
+                if inputs.len() < SPARE_BUFFERS_MAX {
                     inputs.push(buffer);
                 }
             });
@@ -140,7 +140,7 @@ impl ReadBuffer {
 
 impl Drop for ReadBuffer {
     fn drop(&mut self) {
-        self.release();
+        self.return_to_pool();
     }
 }
 
@@ -151,7 +151,7 @@ pub(super) struct WriteBuffer(Vec<u8>);
 impl WriteBuffer {
     /// Takes an empty buffer from the pool.
     pub(super) fn new() -> Self {
-        let spare = SPARE.with_borrow_mut(|spare| spare.outputs.pop());
+        let spare = SPARE_BUFFERS.with_borrow_mut(|spare| spare.outputs.pop());
         count_checked_out(1);
         Self(spare.unwrap_or_default())
     }
@@ -175,13 +175,13 @@ impl Drop for WriteBuffer {
     fn drop(&mut self) {
         let mut bytes = std::mem::take(&mut self.0);
         count_checked_out(-1);
-        if bytes.capacity() == 0 || bytes.capacity() > SPARE_BYTES_MAX {
+        if bytes.capacity() == 0 || bytes.capacity() > SPARE_BUFFER_BYTES_MAX {
             return;
         }
         bytes.clear();
-        let _ = SPARE.try_with(|spare| {
+        let _ = SPARE_BUFFERS.try_with(|spare| {
             let outputs = &mut spare.borrow_mut().outputs;
-            if outputs.len() < SPARE_MAX {
+            if outputs.len() < SPARE_BUFFERS_MAX {
                 outputs.push(bytes);
             }
         });
@@ -191,16 +191,16 @@ impl Drop for WriteBuffer {
 /// Returns the number of buffers that are checked out from this thread's pool.
 #[cfg(test)]
 pub(in crate::builtin) fn checked_out_buffers() -> isize {
-    LENT.get()
+    CHECKED_OUT_BUFFERS.get()
 }
 
 #[cfg(test)]
 thread_local! {
-    static LENT: std::cell::Cell<isize> = const { std::cell::Cell::new(0) };
+    static CHECKED_OUT_BUFFERS: std::cell::Cell<isize> = const { std::cell::Cell::new(0) };
 }
 
 /// Adjusts the count of checked-out buffers, which exists only in tests.
 fn count_checked_out(_count: isize) {
     #[cfg(test)]
-    LENT.set(LENT.get() + _count);
+    CHECKED_OUT_BUFFERS.set(CHECKED_OUT_BUFFERS.get() + _count);
 }

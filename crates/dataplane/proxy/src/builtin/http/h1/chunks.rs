@@ -6,13 +6,13 @@
 
 use std::io::Write as _;
 
-use super::folding::unfold;
-use crate::builtin::http::header_fields::Field;
+use super::folding::unfold_header_lines;
+use crate::builtin::http::header_fields::HeaderKind;
 
 /// Maximum total length of all chunk extensions of a body, and maximum length of its trailers, in
 /// bytes.
-const EXTENSIONS_MAX: usize = 16 * 1024;
-const TRAILERS_MAX: usize = 16 * 1024;
+const EXTENSION_BYTES_MAX: usize = 16 * 1024;
+const TRAILER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of trailer fields.
 const TRAILER_FIELDS_MAX: usize = 100;
 
@@ -46,7 +46,7 @@ impl BodyEncoding {
 
 /// Sender of a chunked body. Obsolete line folding in trailers is accepted only from an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sender {
+pub(super) enum BodySender {
     Client,
     Endpoint,
 }
@@ -60,16 +60,16 @@ pub(super) enum ChunkError {
     SizeTooLarge,
     #[error("a chunk does not end where its size says")]
     End,
-    #[error("the extensions of chunks are longer than {EXTENSIONS_MAX} bytes")]
+    #[error("the extensions of chunks are longer than {EXTENSION_BYTES_MAX} bytes")]
     Extensions,
-    #[error("the trailers are malformed or longer than {TRAILERS_MAX} bytes")]
+    #[error("the trailers are malformed or longer than {TRAILER_BYTES_MAX} bytes")]
     Trailers,
 }
 
 /// Parser state of a chunked body.
 #[derive(Debug)]
 pub(super) struct ChunkedDecoder {
-    sender: Sender,
+    sender: BodySender,
     state: ChunkState,
     extensions: usize,
     trailers: Vec<u8>,
@@ -95,7 +95,7 @@ enum ChunkState {
 }
 
 impl ChunkedDecoder {
-    pub(super) fn new(sender: Sender) -> Self {
+    pub(super) fn new(sender: BodySender) -> Self {
         Self {
             sender,
             state: ChunkState::Start,
@@ -119,7 +119,7 @@ impl ChunkedDecoder {
     ///
     /// # Errors
     /// When the input is not a chunked body. The output until then is the beginning of a valid one.
-    pub(super) fn advance(
+    pub(super) fn decode(
         &mut self,
         input: &[u8],
         form: BodyEncoding,
@@ -143,20 +143,20 @@ impl ChunkedDecoder {
                 break;
             }
             at += 1;
-            self.state = self.step(byte, form, out)?;
+            self.state = self.decode_byte(byte, form, out)?;
         }
         Ok(at)
     }
 
-    fn step(
+    fn decode_byte(
         &mut self,
         byte: u8,
         form: BodyEncoding,
         out: &mut Vec<u8>,
     ) -> Result<ChunkState, ChunkError> {
         Ok(match self.state {
-            ChunkState::Start => ChunkState::Size(digit(byte).ok_or(ChunkError::Size)?),
-            ChunkState::Size(size) => match (digit(byte), byte) {
+            ChunkState::Start => ChunkState::Size(hex_digit_value(byte).ok_or(ChunkError::Size)?),
+            ChunkState::Size(size) => match (hex_digit_value(byte), byte) {
                 (Some(digit), _) if size >> 60 == 0 => ChunkState::Size(size << 4 | digit),
                 (Some(_), _) => return Err(ChunkError::SizeTooLarge),
                 (None, b' ' | b'\t') => ChunkState::AfterSize(size),
@@ -166,7 +166,7 @@ impl ChunkedDecoder {
             },
             ChunkState::AfterSize(size) => match byte {
                 b' ' | b'\t' => {
-                    self.count_extension()?;
+                    self.count_extension_byte()?;
                     ChunkState::AfterSize(size)
                 }
                 b';' => ChunkState::Extension(size),
@@ -177,7 +177,7 @@ impl ChunkedDecoder {
                 b'\r' => ChunkState::SizeEnd(size),
                 b'\n' => return Err(ChunkError::Size),
                 _ => {
-                    self.count_extension()?;
+                    self.count_extension_byte()?;
                     ChunkState::Extension(size)
                 }
             },
@@ -201,7 +201,7 @@ impl ChunkedDecoder {
             ChunkState::DataReturn | ChunkState::DataEnd => return Err(ChunkError::End),
             ChunkState::Trailers => {
                 self.trailers.push(byte);
-                if self.trailers.len() > TRAILERS_MAX {
+                if self.trailers.len() > TRAILER_BYTES_MAX {
                     return Err(ChunkError::Trailers);
                 }
                 match self.trailers[..] {
@@ -222,9 +222,9 @@ impl ChunkedDecoder {
         })
     }
 
-    fn count_extension(&mut self) -> Result<(), ChunkError> {
+    fn count_extension_byte(&mut self) -> Result<(), ChunkError> {
         self.extensions += 1;
-        if self.extensions > EXTENSIONS_MAX {
+        if self.extensions > EXTENSION_BYTES_MAX {
             return Err(ChunkError::Extensions);
         }
         Ok(())
@@ -233,8 +233,8 @@ impl ChunkedDecoder {
     /// Handles the complete trailers, which follow the last chunk.
     fn finish_trailers(&mut self, form: BodyEncoding, out: &mut Vec<u8>) -> Result<(), ChunkError> {
         let mut trailers = std::mem::take(&mut self.trailers);
-        if self.sender == Sender::Endpoint {
-            unfold(&mut trailers).map_err(|_| ChunkError::Trailers)?;
+        if self.sender == BodySender::Endpoint {
+            unfold_header_lines(&mut trailers).map_err(|_| ChunkError::Trailers)?;
         }
         let mut room = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
         let fields = match httparse::parse_headers(&trailers, &mut room) {
@@ -264,7 +264,7 @@ fn write_chunk_size(out: &mut Vec<u8>, size: u64) {
     let _ = write!(out, "{size:x}\r\n");
 }
 
-fn digit(byte: u8) -> Option<u64> {
+fn hex_digit_value(byte: u8) -> Option<u64> {
     char::from(byte).to_digit(16).map(u64::from)
 }
 
@@ -283,7 +283,7 @@ pub(super) fn parse_trailers(trailers: &[u8]) -> Vec<httparse::Header<'_>> {
 /// Returns whether a field is allowed in trailers: none that controls the interpretation, routing
 /// or authentication of the message (RFC 9110, 6.5.1).
 fn is_allowed_trailer(name: &str) -> bool {
-    const ALSO_FORBIDDEN: [&str; 6] = [
+    const OTHER_FORBIDDEN_TRAILERS: [&str; 6] = [
         "cache-control",
         "content-encoding",
         "content-range",
@@ -291,10 +291,11 @@ fn is_allowed_trailer(name: &str) -> bool {
         "max-forwards",
         "set-cookie",
     ];
-    let field = Field::from_name(name.as_bytes());
-    let is_known = field.is_hop_by_hop() || field.is_always_forwarded() || field == Field::Expect;
+    let field = HeaderKind::from_name(name.as_bytes());
+    let is_known =
+        field.is_hop_by_hop() || field.is_always_forwarded() || field == HeaderKind::Expect;
     !is_known
-        && !ALSO_FORBIDDEN
+        && !OTHER_FORBIDDEN_TRAILERS
             .iter()
             .any(|forbidden| forbidden.eq_ignore_ascii_case(name))
 }

@@ -16,16 +16,16 @@ use std::{
 
 use super::{
     super::{
-        LINGER_MAX, boxed_cold,
-        exchange::{ClientSide, Exchange},
+        LINGER_TOTAL_TIMEOUT, box_cold_future,
+        exchange::{ClientSide, HttpExchange},
         head_error::ParseResult,
-        retry::{Attempt, AttemptError, Attempts},
+        retry::{Attempt, AttemptError, RetryState},
         upload::{Upload, UploadEnd, UploadProgress, is_success, stall_timeout},
     },
-    ClientConnection, ConnectionEnd, NextStep, PendingRequest,
+    ClientConnection, ConnectionEnd, ConnectionNextStep, PendingRequest,
     body::BodyRelay,
     buffer::{BUFFER_BYTES, WriteBuffer},
-    chunks::Sender,
+    chunks::BodySender,
     endpoint::H1Endpoint,
     endpoint_connection::H1Connection,
     head::Framing,
@@ -34,9 +34,9 @@ use super::{
     socket::{self, Reader, Writer},
 };
 use crate::builtin::{
-    http::{deadline_timer::Timer, error_responses::ProxyError},
+    http::{deadline_timer::DeadlineTimer, error_responses::ProxyError},
     link::Socket,
-    metrics::call::{Call, HALF_CLOSE_WITHIN},
+    metrics::call::{CallTracker, EARLY_HALF_CLOSE_WINDOW},
     proxy_state::ProxyState,
     served_port::ServedPort,
     socket_options::set_socket_options,
@@ -54,25 +54,25 @@ impl ClientConnection<'_> {
     pub(super) fn handle_request(
         &mut self,
         pending: PendingRequest,
-    ) -> impl Future<Output = NextStep> {
+    ) -> impl Future<Output = ConnectionNextStep> {
         let head = pending.request;
         let body = pending.body;
         let counts = &self.port.counts;
         let is_repeatable = head.is_idempotent && head.framing == Framing::Empty;
-        let mut exchange = Exchange {
-            attempts: Attempts::new(self.port, self.shared, pending.started, is_repeatable),
+        let mut exchange = HttpExchange {
+            attempts: RetryState::new(self.port, self.shared, pending.started, is_repeatable),
             caller: self.caller,
-            call: Call::request(self.meter, pending.started),
+            call: CallTracker::start_request(self.meter, pending.started),
             rejection: pending.rejection,
             response_timeout: self.shared.limits.response_timeout,
-            timer: Timer(self.timer.0.as_mut()),
+            timer: DeadlineTimer(self.timer.0.as_mut()),
             record: pending.record,
         };
         exchange.attempts.read_affinity(&pending.out[..]);
         exchange.attempts.authenticated_upstream =
             self.login.as_ref().map(|login| login.upstream.clone());
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
-        let (from, to) = socket::split(
+        let (from, to) = socket::split_counted(
             Socket::Tcp(self.client),
             &mut self.read_buffer,
             received,
@@ -80,7 +80,7 @@ impl ClientConnection<'_> {
         );
         let mut request = H1Request {
             out: pending.out,
-            rest: RequestRest { from, body },
+            rest: RequestRemainder { from, body },
         };
         let mut client = H1Client {
             to,
@@ -90,7 +90,7 @@ impl ClientConnection<'_> {
             login: &mut self.login,
             head,
             interim: Vec::new(),
-            next: NextStep::End(ConnectionEnd::Reset),
+            next: ConnectionNextStep::End(ConnectionEnd::Reset),
         };
         async move {
             exchange.run(&mut client, &mut request).await;
@@ -110,18 +110,18 @@ struct H1Client<'a> {
     /// Unsent bytes of an informational (1xx) response.
     interim: Vec<u8>,
     /// What to do with the connection afterwards. Stays a reset until the response is complete.
-    next: NextStep,
+    next: ConnectionNextStep,
 }
 
 struct H1Request<'a> {
     /// Holds the start of the request for the endpoint, and is then reused for the response to the
     /// client.
     out: WriteBuffer,
-    rest: RequestRest<'a>,
+    rest: RequestRemainder<'a>,
 }
 
 /// What the client sends after the first read of a request: the rest of the body, and possibly EOF.
-struct RequestRest<'a> {
+struct RequestRemainder<'a> {
     from: Reader<'a>,
     body: BodyRelay,
 }
@@ -137,23 +137,23 @@ impl<'a> ClientSide for H1Client<'a> {
     type Request = H1Request<'a>;
     type Head = Response;
 
-    async fn attempt(
+    async fn attempt_request(
         &mut self,
         request: &mut H1Request<'a>,
-        exchange: &mut Exchange<'_>,
+        exchange: &mut HttpExchange<'_>,
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
         let mut link = H1Connection::open(attempt, attempt.begun, self.login.as_ref()).await?;
         if link.login.is_none() {
             // Any earlier connection-based authentication ended with its connection.
             *self.login = if self.head.authenticates_connection {
-                Some(link.log_in(attempt.upstream()))
+                Some(link.reserve_for_auth(attempt.upstream()))
             } else {
                 None
             };
         }
         let progress = UploadProgress::new(!request.rest.body.is_finished());
-        let receiving = self.receive(&mut link, request, &progress, exchange, attempt);
+        let receiving = self.send_and_receive(&mut link, request, &progress, exchange, attempt);
         let response = match receiving.await {
             Ok(Some(response)) => response,
             // The response was cut off after its head, so no retry is possible. `next` keeps its
@@ -162,7 +162,8 @@ impl<'a> ClientSide for H1Client<'a> {
             Err(failure) => return Err(attempt.record_failure(failure, link.is_fresh)),
         };
         if response.head.status == 101 {
-            let tunnel = boxed_cold(self.tunnel(&mut link, request, exchange, attempt));
+            let tunnel =
+                box_cold_future(self.relay_upgraded(&mut link, request, exchange, attempt));
             if let Err(error) = tunnel.await {
                 tracing::debug!(port = attempt.port.address.port(), endpoint = %attempt.selected.destination(), %error,
                     "an upgraded connection broke");
@@ -172,13 +173,14 @@ impl<'a> ClientSide for H1Client<'a> {
         }
         // Return the endpoint connection to the pool now, so that the client's next request can
         // reuse it.
-        link.finish(response.head.keep_alive, &progress, response.at, attempt);
+        link.pool_if_reusable(response.head.keep_alive, &progress, response.at, attempt);
         if self.to.write(&request.out).await.is_ok() {
             exchange.record_body(response.body_bytes, true);
             // The rest of a body must never be read as a request.
             let keeps_client = response.head.keeps_client
-                && (request.rest.body.is_finished() || boxed_cold(request.rest.discard()).await);
-            self.next = NextStep::after_response(keeps_client, response.at);
+                && (request.rest.body.is_finished()
+                    || box_cold_future(request.rest.discard_body()).await);
+            self.next = ConnectionNextStep::after_response(keeps_client, response.at);
         }
         Ok(())
     }
@@ -211,7 +213,7 @@ impl<'a> ClientSide for H1Client<'a> {
         } else {
             ClientReuse::Never
         };
-        let parsed = response::read(bytes, &self.head, reuse, out)?;
+        let parsed = response::parse_and_rewrite_head(bytes, &self.head, reuse, out)?;
         Ok(parsed.map(|(length, message)| match message {
             ResponseMessage::Response(response) => (length, Some(response)),
             ResponseMessage::Interim(interim) => {
@@ -238,7 +240,7 @@ impl<'a> ClientSide for H1Client<'a> {
         let body = if self.head.is_head { "" } else { &message };
         out.extend_from_slice(body.as_bytes());
         self.to.write(out).await.ok()?;
-        self.next = NextStep::after_response(keeps_client, Instant::now());
+        self.next = ConnectionNextStep::after_response(keeps_client, Instant::now());
         Some(body.len())
     }
 }
@@ -247,12 +249,12 @@ impl H1Client<'_> {
     /// Sends the request and receives the response. A response that arrives in one piece is left in
     /// the request's buffer; any other is relayed here. Returns `None` if the response was cut
     /// short.
-    async fn receive(
+    async fn send_and_receive(
         &mut self,
         link: &mut H1Connection,
         request: &mut H1Request<'_>,
         progress: &UploadProgress,
-        exchange: &mut Exchange<'_>,
+        exchange: &mut HttpExchange<'_>,
         attempt: &Attempt<'_>,
     ) -> Result<Option<CompleteResponse>, AttemptError> {
         // A client that has started to send its body no longer waits for `100 Continue`.
@@ -261,7 +263,7 @@ impl H1Client<'_> {
         let started = exchange.attempts.started;
         let sending = pin!(async {
             if progress.has_body {
-                return boxed_cold(request.rest.send(&to, progress, attempt)).await;
+                return box_cold_future(request.rest.send(&to, progress, attempt)).await;
             }
             request
                 .rest
@@ -269,7 +271,8 @@ impl H1Client<'_> {
                 .await
         });
         let mut upload = Upload::new(sending, progress);
-        let waiting = exchange.await_head(attempt, self, &mut endpoint, &mut upload, attempt.begun);
+        let waiting =
+            exchange.await_response_head(attempt, self, &mut endpoint, &mut upload, attempt.begun);
         let mut head = waiting.await?;
         let mut at = exchange.record_head(attempt, head.status);
         // An upgrade needs a client that has asked for it, and whose request is complete.
@@ -279,8 +282,8 @@ impl H1Client<'_> {
         for (name, value) in exchange.attempts.cookie_fields(attempt).iter().flatten() {
             response::add_field(endpoint.out, name, value);
         }
-        let mut body = BodyRelay::new(Sender::Endpoint, head.framing, head.encoding);
-        if let Err(error) = body.advance(endpoint.from.buffer, endpoint.out) {
+        let mut body = BodyRelay::new(BodySender::Endpoint, head.framing, head.encoding);
+        if let Err(error) = body.move_buffered_bytes(endpoint.from.buffer, endpoint.out) {
             return Err(ProxyError::MalformedResponse(error.to_string().into()).into());
         }
         if !body.is_finished() || !progress.is_complete() {
@@ -298,7 +301,7 @@ impl H1Client<'_> {
                 return Ok(None);
             }
             if !progress.is_complete()
-                && boxed_cold(self.finish_upload(&mut upload, &mut head, attempt)).await
+                && box_cold_future(self.finish_upload(&mut upload, &mut head, attempt)).await
                     == UploadEnd::Lost
             {
                 exchange.call.fail();
@@ -331,7 +334,7 @@ impl H1Client<'_> {
             return UploadEnd::Abandoned;
         }
         if head.keep_alive.is_none() {
-            upload.progress.record_closing();
+            upload.progress.record_endpoint_closing();
         }
         let pause_max = stall_timeout(head.status, &self.shared.limits);
         let end = upload.finish(head.status, pause_max, attempt).await;
@@ -343,11 +346,11 @@ impl H1Client<'_> {
     }
 
     /// Relays bytes in both directions after an endpoint has accepted a protocol upgrade.
-    async fn tunnel(
+    async fn relay_upgraded(
         &mut self,
         link: &mut H1Connection,
         request: &mut H1Request<'_>,
-        exchange: &mut Exchange<'_>,
+        exchange: &mut HttpExchange<'_>,
         attempt: &Attempt<'_>,
     ) -> io::Result<()> {
         // From here on, use the socket options of tcp mode: an upgraded connection may be idle for
@@ -372,12 +375,12 @@ impl H1Client<'_> {
             None,
         )
         .await?;
-        self.next = NextStep::End(ConnectionEnd::Closed);
+        self.next = ConnectionNextStep::End(ConnectionEnd::Closed);
         Ok(())
     }
 }
 
-impl RequestRest<'_> {
+impl RequestRemainder<'_> {
     /// Sends the rest of the request body, and then waits for the client to disconnect. Also fails
     /// if the endpoint has left the routes and its host is gone, since the endpoint connection has
     /// no timeout of its own.
@@ -390,7 +393,7 @@ impl RequestRest<'_> {
         let sending = async {
             let mut out = WriteBuffer::new();
             let on_sent = |bytes| progress.record_data(bytes);
-            progress.end(self.body.relay(&mut self.from, to, &mut out, on_sent).await)?;
+            progress.record_end(self.body.relay(&mut self.from, to, &mut out, on_sent).await)?;
             drop(out);
             if progress.is_complete() {
                 self.forward_disconnect(to, progress, Instant::now())
@@ -407,8 +410,9 @@ impl RequestRest<'_> {
 
     /// Reads and drops the part of the body that the endpoint has declined, since the response told
     /// the client that the connection stays open. Returns whether the next request can now be read.
-    async fn discard(&mut self) -> bool {
-        let discarding = tokio::time::timeout(LINGER_MAX, self.body.discard(&mut self.from));
+    async fn discard_body(&mut self) -> bool {
+        let discarding =
+            tokio::time::timeout(LINGER_TOTAL_TIMEOUT, self.body.discard(&mut self.from));
         matches!(discarding.await, Ok(Ok(())))
     }
 
@@ -428,9 +432,9 @@ impl RequestRest<'_> {
             let reading = poll_fn(|cx| self.from.poll_fill(cx, false));
             let count = reading.await.map_err(|_| ProxyError::ClientGone)?;
             if count == 0 {
-                let has_given_up = waiting_since.elapsed() > HALF_CLOSE_WITHIN;
+                let has_given_up = waiting_since.elapsed() > EARLY_HALF_CLOSE_WINDOW;
                 progress.has_given_up.store(has_given_up, Relaxed);
-                boxed_cold(tokio::time::sleep(EOF_FORWARD_DELAY)).await;
+                box_cold_future(tokio::time::sleep(EOF_FORWARD_DELAY)).await;
                 progress.is_half_closed.store(true, Relaxed);
                 to.half
                     .shutdown()

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     builtin::{
         http::error_responses::ProxyError,
-        socket_options::{set_socket_options, set_user_timeout, watch_host},
+        socket_options::{enable_fast_host_loss_detection, set_socket_options, set_user_timeout},
     },
     lost_host_signs::is_host_unreachable,
 };
@@ -124,9 +124,9 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
     }
 
     /// Lets the kernel monitor the host; it fails the connection if the host is gone.
-    fn poll_host(&mut self, _: &mut Context<'_>) -> Poll<()> {
+    fn poll_host_loss(&mut self, _: &mut Context<'_>) -> Poll<()> {
         if !std::mem::replace(&mut self.is_watched, true) {
-            watch_host(self.from.half.tcp());
+            enable_fast_host_loss_detection(self.from.half.tcp());
         }
         Poll::Pending
     }

@@ -11,7 +11,7 @@ use std::{
 
 use super::{
     super::{
-        boxed_cold,
+        box_cold_future,
         retry::{Attempt, AttemptError},
         upload::UploadProgress,
     },
@@ -19,7 +19,7 @@ use super::{
     socket::{self, Reader, Writer},
 };
 use crate::builtin::{
-    link::Link,
+    link::ProxyStream,
     socket_options::set_user_timeout,
     upstream::{
         Upstream,
@@ -30,7 +30,7 @@ use crate::builtin::{
 /// Connection to an endpoint while a request uses it.
 #[derive(Debug)]
 pub(super) struct H1Connection {
-    pub(super) stream: Link,
+    pub(super) stream: ProxyStream,
     pub(super) read_buffer: ReadBuffer,
     /// Whether the connection was opened for the current request, not taken from the pool.
     pub(super) is_fresh: bool,
@@ -39,7 +39,7 @@ pub(super) struct H1Connection {
 }
 
 impl H1Connection {
-    pub(super) fn fresh(stream: Link) -> Self {
+    pub(super) fn from_new_stream(stream: ProxyStream) -> Self {
         Self {
             stream,
             read_buffer: ReadBuffer::default(),
@@ -59,19 +59,25 @@ impl H1Connection {
         now: Instant,
         login: Option<&ConnectionAuth>,
     ) -> Result<Self, AttemptError> {
-        let own = login.and_then(|login| Self::take(attempt, now, false, Some(login.number)));
+        let own =
+            login.and_then(|login| Self::take_from_pool(attempt, now, false, Some(login.number)));
         let surely = !attempt.is_repeatable;
-        if let Some(link) = own.or_else(|| Self::take(attempt, now, surely, None)) {
+        if let Some(link) = own.or_else(|| Self::take_from_pool(attempt, now, surely, None)) {
             return Ok(link);
         }
-        let stream = boxed_cold(attempt.dial()).await;
+        let stream = box_cold_future(attempt.dial()).await;
         stream
-            .map(Self::fresh)
+            .map(Self::from_new_stream)
             .map_err(|error| AttemptError::from_dial_error(&error))
     }
 
     /// Takes an idle connection from the endpoint's pool: see `H1Pool::take`.
-    fn take(attempt: &Attempt<'_>, now: Instant, surely: bool, login: Option<u64>) -> Option<Self> {
+    fn take_from_pool(
+        attempt: &Attempt<'_>,
+        now: Instant,
+        surely: bool,
+        login: Option<u64>,
+    ) -> Option<Self> {
         let pool = &attempt.upstream().h1_pool;
         Some(Self {
             stream: pool.take(now, surely, login, attempt.shared.limits.unheard_max)?,
@@ -82,20 +88,20 @@ impl H1Connection {
     }
 
     /// Reserves the connection for the client that authenticates it.
-    pub(super) fn log_in(&mut self, upstream: &Arc<Upstream>) -> ConnectionAuth {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        let (upstream, number) = (upstream.clone(), COUNT.fetch_add(1, Relaxed));
+    pub(super) fn reserve_for_auth(&mut self, upstream: &Arc<Upstream>) -> ConnectionAuth {
+        static NEXT_LOGIN_ID: AtomicU64 = AtomicU64::new(0);
+        let (upstream, number) = (upstream.clone(), NEXT_LOGIN_ID.fetch_add(1, Relaxed));
         self.login = Some(number);
         ConnectionAuth { upstream, number }
     }
 
     pub(super) fn split<'a>(&'a mut self, upstream: &'a Upstream) -> (Reader<'a>, Writer<'a>) {
         let (received, sent) = (&upstream.received_bytes, &upstream.sent_bytes);
-        socket::split(self.stream.socket(), &mut self.read_buffer, received, sent)
+        socket::split_counted(self.stream.socket(), &mut self.read_buffer, received, sent)
     }
 
     /// Returns the connection to the pool after the response, if it can be reused.
-    pub(super) fn finish(
+    pub(super) fn pool_if_reusable(
         self,
         keep_alive: Option<KeepAlive>,
         progress: &UploadProgress,
@@ -107,12 +113,12 @@ impl H1Connection {
         }
         let is_reusable = progress.is_complete() && !progress.is_half_closed.load(Relaxed);
         if let Some(keep_alive) = keep_alive.filter(|_| is_reusable) {
-            self.put_back(keep_alive, now, attempt.upstream());
+            self.return_to_pool(keep_alive, now, attempt.upstream());
         }
     }
 
     /// Adds the connection to the pool of `upstream`, unless it has unread data.
-    pub(super) fn put_back(self, keep_alive: KeepAlive, now: Instant, upstream: &Upstream) {
+    pub(super) fn return_to_pool(self, keep_alive: KeepAlive, now: Instant, upstream: &Upstream) {
         // Unsolicited data from an endpoint must not become the response to the next request.
         if !self.read_buffer.is_empty() {
             return;

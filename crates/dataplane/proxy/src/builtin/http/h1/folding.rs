@@ -2,7 +2,7 @@
 //! configured value has line breaks. A proxy has to join the lines or reject the response (RFC
 //! 9112, 5.2). No I/O.
 
-use crate::builtin::http::{head_error::HeadError, header_fields::Field};
+use crate::builtin::http::{head_error::HeadError, header_fields::HeaderKind};
 
 /// Replaces the line breaks within header fields by spaces, in place, so that no offset changes.
 /// `section` begins with the first field and may be incomplete. Bytes after the empty line that
@@ -10,7 +10,7 @@ use crate::builtin::http::{head_error::HeadError, header_fields::Field};
 ///
 /// # Errors
 /// When a field that frames the body is folded: the sender may have meant another end of the body.
-pub(super) fn unfold(section: &mut [u8]) -> Result<(), HeadError> {
+pub(super) fn unfold_header_lines(section: &mut [u8]) -> Result<(), HeadError> {
     let (mut start, mut is_continued) = (0, false);
     while let Some(length) = section[start..].iter().position(|byte| *byte == b'\n') {
         let next = start + length + 1;
@@ -22,9 +22,9 @@ pub(super) fn unfold(section: &mut [u8]) -> Result<(), HeadError> {
         let is_folded = matches!(section.get(next), Some(b' ' | b'\t'));
         if is_folded {
             let name = line.split(|byte| *byte == b':').next().unwrap_or(line);
-            match Field::from_name(name.trim_ascii()) {
-                Field::ContentLength if !is_continued => return Err(HeadError::Length),
-                Field::TransferEncoding if !is_continued => return Err(HeadError::Coding),
+            match HeaderKind::from_name(name.trim_ascii()) {
+                HeaderKind::ContentLength if !is_continued => return Err(HeadError::Length),
+                HeaderKind::TransferEncoding if !is_continued => return Err(HeadError::Coding),
                 _ => {}
             }
             let end = start + line.len();

@@ -8,31 +8,31 @@ use std::mem::MaybeUninit;
 
 use super::super::{
     HEAD_BYTES_MAX,
-    head_error::{FIELDS_MAX, HeadError},
+    head_error::{HEADER_FIELDS_MAX, HeadError},
 };
 use crate::builtin::http::header_fields::{
-    Field, authenticates_connection, list_contains, list_items, parse_digits,
+    HeaderKind, authenticates_connection, list_contains, list_items, parse_digits,
 };
 
 /// Maximum total length of the Connection headers, in bytes. Limited because their value is
 /// searched for the name of every other header.
-const CONNECTION_BYTES_MAX: usize = 1024;
+const CONNECTION_HEADER_BYTES_MAX: usize = 1024;
 /// Number of header fields that fit into the array on the stack. Nearly all heads have fewer.
-const STACK_FIELDS_MAX: usize = 100;
+const HEADERS_ON_STACK_MAX: usize = 100;
 
 /// Runs `parse` with stack arrays for a head's fields and their kinds. If it fails with
 /// [`HeadError::TooLarge`], runs it again with larger arrays on the heap.
 pub(super) fn with_field_buffers<'a, T>(
     mut parse: impl FnMut(
         &mut [MaybeUninit<httparse::Header<'a>>],
-        &mut [Field],
+        &mut [HeaderKind],
     ) -> Result<T, HeadError>,
 ) -> Result<T, HeadError> {
-    let mut fields = [const { MaybeUninit::uninit() }; STACK_FIELDS_MAX];
-    match parse(&mut fields, &mut [Field::Other; STACK_FIELDS_MAX]) {
+    let mut fields = [const { MaybeUninit::uninit() }; HEADERS_ON_STACK_MAX];
+    match parse(&mut fields, &mut [HeaderKind::Other; HEADERS_ON_STACK_MAX]) {
         Err(HeadError::TooLarge) => {
-            let mut fields = vec![MaybeUninit::uninit(); FIELDS_MAX];
-            parse(&mut fields, &mut vec![Field::Other; FIELDS_MAX])
+            let mut fields = vec![MaybeUninit::uninit(); HEADER_FIELDS_MAX];
+            parse(&mut fields, &mut vec![HeaderKind::Other; HEADER_FIELDS_MAX])
         }
         parsed => parsed,
     }
@@ -42,7 +42,7 @@ pub(super) fn with_field_buffers<'a, T>(
 ///
 /// # Errors
 /// When it is too long already.
-pub(super) fn check_length(bytes: &[u8]) -> Result<(), HeadError> {
+pub(super) fn check_head_length(bytes: &[u8]) -> Result<(), HeadError> {
     if bytes.len() <= HEAD_BYTES_MAX {
         return Ok(());
     }
@@ -55,7 +55,7 @@ pub(super) fn check_length(bytes: &[u8]) -> Result<(), HeadError> {
 
 /// Returns whether a head may end after the first `searched` bytes. Otherwise parsing it again is
 /// useless, and expensive if the client sends one byte at a time.
-pub(super) fn may_contain_end(bytes: &[u8], searched: usize) -> bool {
+pub(super) fn may_contain_head_end(bytes: &[u8], searched: usize) -> bool {
     let lines = bytes[searched.saturating_sub(3)..].split(|byte| *byte == b'\n');
     // The first line may have begun earlier, and the last one is incomplete.
     let mut lines = lines.skip(1).peekable();
@@ -81,7 +81,7 @@ pub(super) enum Framing {
 #[derive(Debug)]
 pub(super) struct HeadInfo<'a> {
     /// Kind of each field.
-    pub(super) kinds: &'a [Field],
+    pub(super) kinds: &'a [HeaderKind],
     pub(super) length: Option<u64>,
     pub(super) is_chunked: bool,
     /// Connection contains `close`: this message is the last one.
@@ -114,7 +114,7 @@ impl<'a> HeadInfo<'a> {
     /// When the end of the message is ambiguous, or Connection is too long.
     pub(super) fn from_fields(
         fields: &[httparse::Header<'a>],
-        kinds: &'a mut [Field],
+        kinds: &'a mut [HeaderKind],
         is_1_1: bool,
     ) -> Result<Self, HeadError> {
         let mut facts = Self {
@@ -138,17 +138,17 @@ impl<'a> HeadInfo<'a> {
         };
         let mut connection_bytes = 0;
         for (field, kind) in fields.iter().zip(&mut *kinds) {
-            *kind = Field::from_name(field.name.as_bytes());
+            *kind = HeaderKind::from_name(field.name.as_bytes());
             let value = field.value;
             match *kind {
-                Field::ContentLength => {
+                HeaderKind::ContentLength => {
                     let length = parse_digits(value).ok_or(HeadError::Length)?;
                     if facts.length.is_some_and(|earlier| earlier != length) {
                         return Err(HeadError::Length);
                     }
                     facts.length = Some(length);
                 }
-                Field::TransferEncoding => {
+                HeaderKind::TransferEncoding => {
                     // Any other transfer coding, or `chunked` twice, would have to be decoded by
                     // the proxy.
                     if facts.is_chunked || !is_1_1 || !value.eq_ignore_ascii_case(b"chunked") {
@@ -156,9 +156,9 @@ impl<'a> HeadInfo<'a> {
                     }
                     facts.is_chunked = true;
                 }
-                Field::Connection => {
+                HeaderKind::Connection => {
                     connection_bytes += value.len();
-                    if connection_bytes > CONNECTION_BYTES_MAX {
+                    if connection_bytes > CONNECTION_HEADER_BYTES_MAX {
                         return Err(HeadError::TooLarge);
                     }
                     for word in list_items(value) {
@@ -173,22 +173,22 @@ impl<'a> HeadInfo<'a> {
                         }
                     }
                 }
-                Field::Upgrade => drop(facts.upgrade.get_or_insert(value)),
-                Field::Host => {
+                HeaderKind::Upgrade => drop(facts.upgrade.get_or_insert(value)),
+                HeaderKind::Host => {
                     facts.has_many_hosts |= facts.host.is_some();
                     facts.host = Some(value);
                 }
-                Field::Expect => {
+                HeaderKind::Expect => {
                     facts.expects_continue |= value.eq_ignore_ascii_case(b"100-continue");
                 }
-                Field::Te => facts.takes_trailers |= list_contains(value, b"trailers"),
-                Field::ForwardedProto => facts.has_forwarded_proto = true,
-                Field::Date => facts.has_date = true,
-                Field::Authorization | Field::ProxyAuthorization => {
+                HeaderKind::Te => facts.takes_trailers |= list_contains(value, b"trailers"),
+                HeaderKind::ForwardedProto => facts.has_forwarded_proto = true,
+                HeaderKind::Date => facts.has_date = true,
+                HeaderKind::Authorization | HeaderKind::ProxyAuthorization => {
                     facts.authenticates_connection |= authenticates_connection(value);
                 }
-                Field::MaxForwards => facts.max_forwards = parse_digits(value),
-                Field::KeepAlive => {
+                HeaderKind::MaxForwards => facts.max_forwards = parse_digits(value),
+                HeaderKind::KeepAlive => {
                     let mut limits =
                         list_items(value).filter_map(|item| item.strip_prefix(b"timeout="));
                     facts.keep_alive_secs = limits.next().and_then(parse_digits);
@@ -204,7 +204,7 @@ impl<'a> HeadInfo<'a> {
     /// hop-by-hop.
     pub(super) fn is_forwarded(&self, fields: &[httparse::Header<'_>], at: usize) -> bool {
         let kind = self.kinds[at];
-        let is_written_anew = matches!(kind, Field::ContentLength | Field::Via);
+        let is_written_anew = matches!(kind, HeaderKind::ContentLength | HeaderKind::Via);
         if is_written_anew || kind.is_hop_by_hop() {
             return false;
         }
@@ -215,15 +215,15 @@ impl<'a> HeadInfo<'a> {
         let mut connections = fields
             .iter()
             .zip(self.kinds)
-            .filter(|(_, kind)| **kind == Field::Connection);
+            .filter(|(_, kind)| **kind == HeaderKind::Connection);
         !connections.any(|(connection, _)| list_contains(connection.value, name))
     }
 
     /// Writes a list field on one line, with one more item. The list may have come on several
     /// lines.
-    pub(super) fn write_list(
+    pub(super) fn write_appended_list_field(
         &self,
-        kind: Field,
+        kind: HeaderKind,
         name: &str,
         fields: &[httparse::Header<'_>],
         out: &mut Vec<u8>,
@@ -253,6 +253,6 @@ pub(super) fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
 }
 
 /// Writes a field with a number.
-pub(super) fn write_number(out: &mut Vec<u8>, name: &str, number: u64) {
+pub(super) fn write_numeric_field(out: &mut Vec<u8>, name: &str, number: u64) {
     write_field(out, name, itoa::Buffer::new().format(number).as_bytes());
 }

@@ -50,20 +50,21 @@ use tokio::net::TcpStream;
 use self::{
     body::BodyRelay,
     buffer::{ReadBuffer, WriteBuffer},
-    chunks::{BodyEncoding, Sender},
+    chunks::{BodyEncoding, BodySender},
     request::Request,
     socket::{Reader, Writer},
 };
 use super::{
-    PREFACE, boxed_cold,
-    deadline_timer::{self, Timer},
+    HTTP2_PREFACE_PREFIX, box_cold_future,
+    deadline_timer::{self, DeadlineTimer},
     error_responses::ProxyError,
     head_error::HeadError,
     non_http,
 };
 use crate::builtin::{
-    access_log::AccessRecord, link::Socket, metrics::call_meter::Meter, proxy_state::ProxyState,
-    served_port::ServedPort, tcp::connection::Caller, upstream::h1_pool::ConnectionAuth,
+    access_log::AccessRecord, link::Socket, metrics::call_meter::CallMeter,
+    proxy_state::ProxyState, served_port::ServedPort, tcp::connection::Caller,
+    upstream::h1_pool::ConnectionAuth,
 };
 
 #[cfg(test)]
@@ -89,13 +90,13 @@ pub(super) enum ConnectionEnd {
 
 /// Next step after a response.
 #[derive(Debug)]
-enum NextStep {
+enum ConnectionNextStep {
     /// Read another request. Holds the time at which the response was complete.
     Request(Instant),
     End(ConnectionEnd),
 }
 
-impl NextStep {
+impl ConnectionNextStep {
     fn after_response(keeps_client: bool, now: Instant) -> Self {
         if keeps_client {
             Self::Request(now)
@@ -113,10 +114,10 @@ struct ClientConnection<'a> {
     /// Client address that endpoints receive in X-Forwarded-For.
     forwarded_for: Box<str>,
     port: &'a ServedPort,
-    meter: &'a Meter,
+    meter: &'a CallMeter,
     shared: &'a ProxyState,
     read_buffer: ReadBuffer,
-    timer: Timer,
+    timer: DeadlineTimer,
     login: Option<ConnectionAuth>,
     /// Whether the client may be waiting for the server to speak first.
     may_wait: bool,
@@ -148,7 +149,7 @@ pub(super) async fn serve_connection(
     client: &mut TcpStream,
     caller: Caller,
     port: &ServedPort,
-    meter: &Meter,
+    meter: &CallMeter,
     shared: &ProxyState,
     is_new: bool,
 ) -> ConnectionEnd {
@@ -163,7 +164,7 @@ pub(super) async fn serve_connection(
         meter,
         shared,
         read_buffer: ReadBuffer::default(),
-        timer: Timer(Box::pin(deadline_timer::unarmed_sleep())),
+        timer: DeadlineTimer(Box::pin(deadline_timer::unarmed_sleep())),
         login: None,
         may_wait: is_new,
     };
@@ -175,22 +176,22 @@ pub(super) async fn serve_connection(
             poll_fn(|cx| connection.poll_request(cx, &mut since, is_first, &mut searched));
         // Boxed, so that an idle client does not hold the memory needed to handle a request.
         let next = match reading.await {
-            Ok(pending) => boxed_cold(connection.handle_request(pending)),
-            Err(read_error) => boxed_cold(connection.finish(read_error)),
+            Ok(pending) => box_cold_future(connection.handle_request(pending)),
+            Err(read_error) => box_cold_future(connection.close_after_read_error(read_error)),
         };
         is_first = false;
         match next.await {
-            NextStep::Request(at) => since = at,
-            NextStep::End(end) => return end,
+            ConnectionNextStep::Request(at) => since = at,
+            ConnectionNextStep::End(end) => return end,
         }
     }
 }
 
 impl ClientConnection<'_> {
     /// Ends a connection on which no valid request was received, with the reason for the client.
-    async fn finish(&mut self, read_error: ReadError) -> NextStep {
+    async fn close_after_read_error(&mut self, read_error: ReadError) -> ConnectionNextStep {
         let error = match read_error {
-            ReadError::End(end) => return NextStep::End(end),
+            ReadError::End(end) => return ConnectionNextStep::End(end),
             ReadError::Rejected(error) => error,
         };
         if let ProxyError::Malformed(error) = &error {
@@ -203,7 +204,7 @@ impl ClientConnection<'_> {
         response::write_error_head(&mut out, true, &error, text.len(), false);
         out.extend_from_slice(text.as_bytes());
         let (_, to) = self.split();
-        NextStep::End(match to.write(&out).await {
+        ConnectionNextStep::End(match to.write(&out).await {
             Ok(()) => ConnectionEnd::Linger,
             Err(_) => ConnectionEnd::Reset,
         })
@@ -212,7 +213,7 @@ impl ClientConnection<'_> {
     fn split(&mut self) -> (Reader<'_>, Writer<'_>) {
         let counts = &self.port.counts;
         let (received, sent) = (&counts.to_endpoints_bytes, &counts.to_clients_bytes);
-        socket::split(
+        socket::split_counted(
             Socket::Tcp(self.client),
             &mut self.read_buffer,
             received,
@@ -233,7 +234,7 @@ impl ClientConnection<'_> {
         loop {
             let bytes = self.read_buffer.bytes();
             if bytes.len() > *searched {
-                if is_first && bytes.starts_with(PREFACE) {
+                if is_first && bytes.starts_with(HTTP2_PREFACE_PREFIX) {
                     let end = ConnectionEnd::Http2(Bytes::copy_from_slice(bytes));
                     return Poll::Ready(Err(ReadError::End(end)));
                 }
@@ -265,7 +266,7 @@ impl ClientConnection<'_> {
                 Poll::Pending if self.shared.closing.is_cancelled() => {
                     ReadError::End(ConnectionEnd::Closed)
                 }
-                Poll::Pending if is_first && self.is_silent(cx, *since).is_ready() => {
+                Poll::Pending if is_first && self.poll_silence_timeout(cx, *since).is_ready() => {
                     ReadError::End(ConnectionEnd::Silent)
                 }
                 Poll::Pending => {
@@ -288,7 +289,7 @@ impl ClientConnection<'_> {
                     };
                     let mut due = *since + interval;
                     while due < deadline && self.timer.poll(cx, Some(due)).is_ready() {
-                        if self.shared.is_crowded() {
+                        if self.shared.has_waiting_clients() {
                             return Poll::Ready(Err(ReadError::End(ConnectionEnd::Closed)));
                         }
                         due += interval;
@@ -309,11 +310,11 @@ impl ClientConnection<'_> {
 
     /// Returns ready when a new client has been silent for so long that it may be waiting for the
     /// server to speak first.
-    fn is_silent(&mut self, cx: &mut Context<'_>, since: Instant) -> Poll<()> {
+    fn poll_silence_timeout(&mut self, cx: &mut Context<'_>, since: Instant) -> Poll<()> {
         if !self.may_wait || !self.read_buffer.is_empty() {
             return Poll::Pending;
         }
-        let silence_max = self.port.protocol.silence_max();
+        let silence_max = self.port.protocol.client_first_byte_wait();
         self.timer.poll(cx, silence_max.map(|limit| since + limit))
     }
 
@@ -337,14 +338,15 @@ impl ClientConnection<'_> {
                 });
             };
             let name = self.forwarded_for.as_bytes();
-            let read = request::read(bytes, name, self.port.address, &mut out, note)?;
+            let read =
+                request::parse_and_rewrite_head(bytes, name, self.port.address, &mut out, note)?;
             Ok(read.map(|(length, request)| (length, (request, out, record, started))))
         })?;
         let Some((request, mut out, record, started)) = read else {
             return Ok(None);
         };
-        let mut body = BodyRelay::new(Sender::Client, request.framing, BodyEncoding::Chunks);
-        let advanced = body.advance(&mut self.read_buffer, &mut out);
+        let mut body = BodyRelay::new(BodySender::Client, request.framing, BodyEncoding::Chunks);
+        let advanced = body.move_buffered_bytes(&mut self.read_buffer, &mut out);
         let body_error = advanced.err().map(|_| ProxyError::ClientBroken);
         Ok(Some(PendingRequest {
             request,

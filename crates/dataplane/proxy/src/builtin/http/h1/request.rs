@@ -6,16 +6,18 @@ use std::net::SocketAddr;
 
 use super::{
     super::head_error::ParseResult,
-    head::{Framing, HeadInfo, check_length, with_field_buffers, write_field, write_number},
+    head::{
+        Framing, HeadInfo, check_head_length, with_field_buffers, write_field, write_numeric_field,
+    },
 };
 use crate::builtin::http::{
     h2_header_rewrite::{RequestRejection, RequestTarget},
-    header_fields::{Field, VIA_1_0, VIA_1_1, counts_hops, is_idempotent},
+    header_fields::{HeaderKind, VIA_HTTP_1_0, VIA_HTTP_1_1, is_idempotent, uses_max_forwards},
 };
 
 /// Headers that ask an endpoint for trailers. TE is hop-by-hop, so Connection has to name it (RFC
 /// 9110, 10.1.4).
-pub(super) const TE_TRAILERS: &[u8] = b"te: trailers\r\nconnection: te\r\n";
+pub(super) const TE_TRAILERS_HEADERS: &[u8] = b"te: trailers\r\nconnection: te\r\n";
 
 /// Properties of a request that are needed until its response is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +54,7 @@ pub(super) struct RequestLine<'a> {
 ///
 /// # Errors
 /// When the head is invalid.
-pub(super) fn read(
+pub(super) fn parse_and_rewrite_head(
     bytes: &[u8],
     client: &[u8],
     server: SocketAddr,
@@ -64,11 +66,11 @@ pub(super) fn read(
         let length = match head.parse_with_uninit_headers(bytes, room)? {
             httparse::Status::Complete(length) => length,
             httparse::Status::Partial => {
-                check_length(bytes)?;
+                check_head_length(bytes)?;
                 return Ok(None);
             }
         };
-        check_length(&bytes[..length])?;
+        check_head_length(&bytes[..length])?;
         let (Some(method), Some(target), Some(minor)) = (head.method, head.path, head.version)
         else {
             return Ok(None);
@@ -141,8 +143,8 @@ fn endpoint_target<'a>(
     if facts.host.is_none() && target.authority.is_none() && is_1_1 {
         return Err(RequestRejection::NoHost);
     }
-    if counts_hops(method) && facts.max_forwards == Some(0) {
-        return Err(RequestRejection::last_hop(method));
+    if uses_max_forwards(method) && facts.max_forwards == Some(0) {
+        return Err(RequestRejection::for_zero_max_forwards(method));
     }
     Ok(target)
 }
@@ -167,32 +169,32 @@ fn write_head(
     }
     for (at, field) in fields.iter().enumerate() {
         let is_written_anew = match facts.kinds[at] {
-            Field::Host => target.authority.is_some(),
-            Field::ForwardedFor => true,
-            Field::MaxForwards => counts_hops(method) && facts.max_forwards.is_some(),
+            HeaderKind::Host => target.authority.is_some(),
+            HeaderKind::ForwardedFor => true,
+            HeaderKind::MaxForwards => uses_max_forwards(method) && facts.max_forwards.is_some(),
             _ => false,
         };
         if !is_written_anew && facts.is_forwarded(fields, at) {
             write_field(out, field.name, field.value);
         }
     }
-    if let Some(hops) = facts.max_forwards.filter(|_| counts_hops(method)) {
-        write_number(out, "max-forwards", hops.saturating_sub(1));
+    if let Some(hops) = facts.max_forwards.filter(|_| uses_max_forwards(method)) {
+        write_numeric_field(out, "max-forwards", hops.saturating_sub(1));
     }
     if facts.takes_trailers && !request.asks_upgrade {
-        out.extend_from_slice(TE_TRAILERS);
+        out.extend_from_slice(TE_TRAILERS_HEADERS);
     }
     if request.asks_upgrade {
         out.extend_from_slice(b"connection: upgrade\r\n");
         for (field, kind) in fields.iter().zip(facts.kinds) {
-            if *kind == Field::Upgrade {
+            if *kind == HeaderKind::Upgrade {
                 write_field(out, field.name, field.value);
             }
         }
     }
     let add_client = |out: &mut Vec<u8>| out.extend_from_slice(client);
-    facts.write_list(
-        Field::ForwardedFor,
+    facts.write_appended_list_field(
+        HeaderKind::ForwardedFor,
         "x-forwarded-for",
         fields,
         out,
@@ -201,13 +203,17 @@ fn write_head(
     if !facts.has_forwarded_proto {
         out.extend_from_slice(b"x-forwarded-proto: http\r\n");
     }
-    let via = if request.is_1_1 { VIA_1_1 } else { VIA_1_0 };
+    let via = if request.is_1_1 {
+        VIA_HTTP_1_1
+    } else {
+        VIA_HTTP_1_0
+    };
     let sign = |out: &mut Vec<u8>| out.extend_from_slice(via.as_bytes());
-    facts.write_list(Field::Via, "via", fields, out, sign);
+    facts.write_appended_list_field(HeaderKind::Via, "via", fields, out, sign);
     if facts.is_chunked {
         out.extend_from_slice(b"transfer-encoding: chunked\r\n");
     } else if let Some(length) = facts.length {
-        write_number(out, "content-length", length);
+        write_numeric_field(out, "content-length", length);
     }
     out.extend_from_slice(b"\r\n");
 }

@@ -9,23 +9,25 @@ use super::{
         upload::is_success,
     },
     chunks::BodyEncoding,
-    folding::unfold,
-    head::{Framing, HeadInfo, check_length, with_field_buffers, write_field, write_number},
+    folding::unfold_header_lines,
+    head::{
+        Framing, HeadInfo, check_head_length, with_field_buffers, write_field, write_numeric_field,
+    },
     request::Request,
 };
 use crate::builtin::{
     http::{
         error_responses::ProxyError,
-        header_fields::{Field, VIA_1_0, VIA_1_1},
+        header_fields::{HeaderKind, VIA_HTTP_1_0, VIA_HTTP_1_1},
     },
     upstream::h1_pool::KeepAlive,
 };
 
 /// Keep-alive fields for clients; [`crate::builtin::Limits::idle_timeout`] is a little longer.
-const KEEP_ALIVE: &[u8] = b"connection: keep-alive\r\nkeep-alive: timeout=600\r\n";
+const KEEP_ALIVE_HEADERS: &[u8] = b"connection: keep-alive\r\nkeep-alive: timeout=600\r\n";
 
 /// Maximum length of a field's name in an error, in bytes.
-const QUOTED_BYTES_MAX: usize = 64;
+const QUOTED_HEADER_NAME_BYTES_MAX: usize = 64;
 
 /// Properties of a response that are needed while it is relayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,7 +100,7 @@ pub(super) fn parse_head<T>(
     }
 }
 
-fn parser() -> httparse::ParserConfig {
+fn parser_config() -> httparse::ParserConfig {
     let mut parser = httparse::ParserConfig::default();
     // A proxy has to remove spaces after a header name (RFC 9112, 5.1), and may accept multiple
     // spaces in the status line (section 4).
@@ -109,7 +111,7 @@ fn parser() -> httparse::ParserConfig {
 }
 
 /// Position of the first field of a head. Empty lines may precede the status line.
-fn fields_start(head: &[u8]) -> usize {
+fn first_field_offset(head: &[u8]) -> usize {
     let line = head.trim_ascii_start();
     let end = line.iter().position(|byte| *byte == b'\n');
     end.map_or(head.len(), |end| head.len() - line.len() + end + 1)
@@ -119,7 +121,7 @@ fn fields_start(head: &[u8]) -> usize {
 #[cold]
 fn unfolded_copy(head: &[u8]) -> Result<Vec<u8>, HeadError> {
     let mut copy = head.to_vec();
-    unfold(&mut copy[fields_start(head)..])?;
+    unfold_header_lines(&mut copy[first_field_offset(head)..])?;
     Ok(copy)
 }
 
@@ -134,7 +136,7 @@ pub(super) fn to_proxy_error(head: &[u8], error: HeadError) -> ProxyError {
             "the field Transfer-Encoding is not `chunked` alone on one line, or the version is HTTP/1.0".to_owned()
         }
         HeadError::Malformed(httparse::Error::HeaderName | httparse::Error::HeaderValue) => {
-            match invalid_field(head) {
+            match first_invalid_field_name(head) {
                 Some(name) => format!("the field \"{name}\" has an invalid character"),
                 None => "a line of the head is not a field".to_owned(),
             }
@@ -145,18 +147,18 @@ pub(super) fn to_proxy_error(head: &[u8], error: HeadError) -> ProxyError {
 }
 
 /// Returns the name in the first line that is not a valid field, if it has one.
-fn invalid_field(head: &[u8]) -> Option<String> {
+fn first_invalid_field_name(head: &[u8]) -> Option<String> {
     let joined = unfolded_copy(head);
     let head = joined.as_deref().unwrap_or(head);
-    let mut lines = head[fields_start(head)..].split_inclusive(|byte| *byte == b'\n');
+    let mut lines = head[first_field_offset(head)..].split_inclusive(|byte| *byte == b'\n');
     let line = lines.find(|line| {
         let alone = [b"HTTP/1.1 200\r\n", *line].concat();
         let mut room = [httparse::EMPTY_HEADER];
         let mut parsed = httparse::Response::new(&mut room);
-        parser().parse_response(&mut parsed, &alone).is_err()
+        parser_config().parse_response(&mut parsed, &alone).is_err()
     })?;
     let colon = line.iter().position(|byte| *byte == b':')?;
-    let name = &line[..colon.min(QUOTED_BYTES_MAX)];
+    let name = &line[..colon.min(QUOTED_HEADER_NAME_BYTES_MAX)];
     Some(name.escape_ascii().to_string())
 }
 
@@ -168,15 +170,15 @@ fn parse_unfolded<T>(
 ) -> ParseResult<T> {
     with_field_buffers(|room, kinds| {
         let mut head = httparse::Response::new(&mut []);
-        let parsed = parser().parse_response_with_uninit_headers(&mut head, bytes, room)?;
+        let parsed = parser_config().parse_response_with_uninit_headers(&mut head, bytes, room)?;
         let length = match parsed {
             httparse::Status::Complete(length) => length,
             httparse::Status::Partial => {
-                check_length(bytes)?;
+                check_head_length(bytes)?;
                 return Ok(None);
             }
         };
-        check_length(&bytes[..length])?;
+        check_head_length(&bytes[..length])?;
         let (Some(status), Some(minor)) = (head.code, head.version) else {
             return Ok(None);
         };
@@ -217,7 +219,7 @@ fn parse_unfolded<T>(
 ///
 /// # Errors
 /// When the head is invalid; `out` is unchanged then.
-pub(super) fn read(
+pub(super) fn parse_and_rewrite_head(
     bytes: &[u8],
     request: &Request,
     reuse: ClientReuse,
@@ -271,19 +273,19 @@ fn write_head(head: &ParsedHead<'_>, request: &Request, response: &Response, out
     write_status_line(out, request.is_1_1, head.status, head.reason);
     write_fields(head, out);
     if !head.facts.has_date {
-        write_field(out, "date", &date::now());
+        write_field(out, "date", &date::current_http_date());
     }
     // Forward Upgrade: it names the accepted protocol (101) or the required ones (426).
     if matches!(head.status, 101 | 426) {
         out.extend_from_slice(b"connection: upgrade\r\n");
         for (field, kind) in head.fields.iter().zip(head.facts.kinds) {
-            if *kind == Field::Upgrade {
+            if *kind == HeaderKind::Upgrade {
                 write_field(out, field.name, field.value);
             }
         }
     }
     if head.status != 101 {
-        write_connection(out, response.keeps_client);
+        write_connection_headers(out, response.keeps_client);
     }
     match (response.framing, head.facts.length) {
         (Framing::Chunked | Framing::UntilEnd, _) => {
@@ -296,14 +298,14 @@ fn write_head(head: &ParsedHead<'_>, request: &Request, response: &Response, out
         (Framing::Empty | Framing::Length(_), Some(length))
             if !matches!(head.status, 101 | 204) =>
         {
-            write_number(out, "content-length", length);
+            write_numeric_field(out, "content-length", length);
         }
         (Framing::Empty | Framing::Length(_), _) => {}
     }
     out.extend_from_slice(b"\r\n");
 }
 
-/// Adds a field to the head that [`read`] has written.
+/// Adds a field to the head that [`parse_and_rewrite_head`] has written.
 pub(super) fn add_field(head: &mut Vec<u8>, name: &str, value: &str) {
     head.truncate(head.len() - b"\r\n".len());
     write_field(head, name, value.as_bytes());
@@ -327,9 +329,13 @@ fn write_fields(head: &ParsedHead<'_>, out: &mut Vec<u8>) {
             write_field(out, field.name, field.value);
         }
     }
-    let via = if head.is_1_1 { VIA_1_1 } else { VIA_1_0 };
+    let via = if head.is_1_1 {
+        VIA_HTTP_1_1
+    } else {
+        VIA_HTTP_1_0
+    };
     let sign = |out: &mut Vec<u8>| out.extend_from_slice(via.as_bytes());
-    facts.write_list(Field::Via, "via", fields, out, sign);
+    facts.write_appended_list_field(HeaderKind::Via, "via", fields, out, sign);
 }
 
 /// Writes the status line, in the HTTP version of the client.
@@ -353,19 +359,19 @@ pub(super) fn write_error_head(
     let status = error.status();
     let reason = status.canonical_reason().unwrap_or_default();
     write_status_line(out, is_1_1, status.as_u16(), reason);
-    for (name, value) in error.fields() {
+    for (name, value) in error.response_headers() {
         write_field(out, name, value.as_bytes());
     }
-    write_field(out, "date", &date::now());
-    write_connection(out, keeps_client);
-    write_number(out, "content-length", length as u64);
+    write_field(out, "date", &date::current_http_date());
+    write_connection_headers(out, keeps_client);
+    write_numeric_field(out, "content-length", length as u64);
     out.extend_from_slice(b"\r\n");
 }
 
 /// Writes whether the client's connection stays open, and its idle timeout.
-fn write_connection(out: &mut Vec<u8>, keeps_client: bool) {
+fn write_connection_headers(out: &mut Vec<u8>, keeps_client: bool) {
     out.extend_from_slice(if keeps_client {
-        KEEP_ALIVE
+        KEEP_ALIVE_HEADERS
     } else {
         b"connection: close\r\n"
     });

@@ -26,7 +26,7 @@ pub(super) struct Writer<'a> {
 }
 
 /// Splits a connection that counts its bytes in `received` and `sent`.
-pub(super) fn split<'a>(
+pub(super) fn split_counted<'a>(
     half: Socket<'a>,
     buffer: &'a mut ReadBuffer,
     received: &'a AtomicU64,
@@ -58,7 +58,7 @@ impl Reader<'_> {
         if let Poll::Ready(Ok(count)) = polled {
             self.counter.fetch_add(count as u64, Relaxed);
         } else if polled.is_pending() && (is_in_body || !self.buffer.is_empty()) {
-            self.half.acknowledge();
+            self.half.send_quick_ack();
         }
         polled
     }

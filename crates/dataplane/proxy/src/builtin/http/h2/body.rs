@@ -139,7 +139,7 @@ impl BodySource for H2Body {
 /// Runs `work`, which relays a part of the body from `source`, to completion, and coalesces data
 /// that arrives meanwhile. The crate `h2` stores every frame separately, which takes many times the
 /// memory of a small message, and closes the connection when that exceeds its budget.
-pub(in super::super) async fn coalesce_while<T>(
+pub(in super::super) async fn run_while_coalescing_frames<T>(
     source: &mut impl BodySource,
     work: impl Future<Output = T>,
 ) -> T {
@@ -158,7 +158,7 @@ pub(in super::super) async fn coalesce_while<T>(
 ///
 /// # Errors
 /// When reading from `source` or writing to `to` fails.
-pub(super) async fn send(
+pub(super) async fn send_body(
     source: &mut impl BodySource,
     to: &mut SendStream<Bytes>,
     mut inspect: impl FnMut(&BodyPart),
@@ -176,7 +176,8 @@ pub(super) async fn send(
         let sent;
         (sent, is_over) = match part {
             BodyPart::Data { bytes, is_last } => (
-                coalesce_while(source, write(to, bytes, is_last)).await,
+                run_while_coalescing_frames(source, send_with_flow_control(to, bytes, is_last))
+                    .await,
                 is_last,
             ),
             BodyPart::Trailers(trailers) => (to.send_trailers(trailers), true),
@@ -190,7 +191,7 @@ pub(super) async fn send(
 ///
 /// # Errors
 /// When the receiver is gone.
-pub(super) async fn write(
+pub(super) async fn send_with_flow_control(
     to: &mut SendStream<Bytes>,
     mut bytes: Bytes,
     is_last: bool,

@@ -22,11 +22,11 @@ use tokio::time::sleep;
 
 use super::{
     super::{
-        boxed_cold,
-        exchange::{ClientSide, Exchange},
+        box_cold_future,
+        exchange::{ClientSide, HttpExchange},
         h1::bridge,
         head_error::ParseResult,
-        retry::{Attempt, AttemptError, Attempts},
+        retry::{Attempt, AttemptError, RetryState},
         upload::{Upload, UploadEnd, UploadProgress, stall_timeout},
     },
     body::{self, BodyPart, BodySource, H2Body},
@@ -35,12 +35,12 @@ use super::{
 use crate::builtin::{
     access_log::AccessRecord,
     http::{
-        deadline_timer::{self, Timer},
+        deadline_timer::{self, DeadlineTimer},
         error_responses::ProxyError,
         h2_header_rewrite,
         header_fields::is_idempotent,
     },
-    metrics::{call::Call, call_meter::Meter, port_counters::CountGuard},
+    metrics::{call::CallTracker, call_meter::CallMeter, port_counters::CountGuard},
     proxy_state::ProxyState,
     served_port::ServedPort,
     tcp::{connection::Caller, copy::CopyError},
@@ -50,13 +50,13 @@ use crate::builtin::{
 /// Time for a client to stop its upload after an error status, if the endpoint no longer reads the
 /// body. After that the stream is reset. An immediate reset would not work with curl 7, which
 /// discards a response that arrives together with a reset.
-const STOP_TIMEOUT: Duration = Duration::from_millis(500);
+const UPLOAD_STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Common state of the requests on one client connection.
 #[derive(Debug)]
 pub(super) struct ClientConnection {
     pub(super) port: Arc<ServedPort>,
-    pub(super) meter: Arc<Meter>,
+    pub(super) meter: Arc<CallMeter>,
     pub(super) shared: Arc<ProxyState>,
     pub(super) caller: Caller,
     /// Client address that endpoints receive in X-Forwarded-For.
@@ -112,13 +112,13 @@ impl ClientConnection {
             h2_header_rewrite::prepare_request(head, &self.forwarded_for, self.port.address).err();
         let is_repeatable = request.body.is_empty() && is_idempotent(head.method.as_str());
         let unset = pin!(deadline_timer::unarmed_sleep());
-        let mut exchange = Exchange {
-            attempts: Attempts::new(&self.port, &self.shared, started, is_repeatable),
+        let mut exchange = HttpExchange {
+            attempts: RetryState::new(&self.port, &self.shared, started, is_repeatable),
             caller: self.caller,
-            call: Call::request(&self.meter, started),
+            call: CallTracker::start_request(&self.meter, started),
             rejection: refusal.map(ProxyError::Refused),
             response_timeout: self.shared.limits.response_timeout,
-            timer: Timer(unset),
+            timer: DeadlineTimer(unset),
             record,
         };
         exchange.attempts.read_affinity(&head.headers);
@@ -134,7 +134,7 @@ impl ClientConnection {
         if client.is_grpc {
             // No response timeout: a gRPC subscription may take any time to begin its response.
             exchange.response_timeout = Duration::ZERO;
-            exchange.call.deadline = grpc::deadline(&head.headers, started);
+            exchange.call.deadline = grpc::parse_client_deadline(&head.headers, started);
         }
         exchange.run(&mut client, &mut request).await;
         client.has_late_upload
@@ -143,16 +143,20 @@ impl ClientConnection {
 
 impl ClientSide for H2Client<'_> {
     type Request = H2Request;
-    type Head = bridge::BridgedHead;
+    type Head = bridge::BridgedResponseHead;
 
-    async fn attempt(
+    async fn attempt_request(
         &mut self,
         request: &mut H2Request,
-        exchange: &mut Exchange<'_>,
+        exchange: &mut HttpExchange<'_>,
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
         let upstream = attempt.upstream();
-        let opening = endpoint_connection::open(&self.connection.links, upstream, attempt.dial());
+        let opening = endpoint_connection::get_or_open_connection(
+            &self.connection.links,
+            upstream,
+            attempt.dial(),
+        );
         let Some(link) = opening
             .await
             .map_err(|error| AttemptError::from_dial_error(&error))?
@@ -160,12 +164,12 @@ impl ClientSide for H2Client<'_> {
             // The endpoint supports only HTTP/1.1, where each request takes a connection of its
             // own.
             if self.permit.is_none() {
-                self.acquire_h1(attempt.shared).await?;
+                self.acquire_h1_permit(attempt.shared).await?;
             }
-            return bridge::forward(self, request, exchange, attempt).await;
+            return bridge::forward_over_http1(self, request, exchange, attempt).await;
         };
         self.permit = None;
-        let outcome = endpoint::forward(link, self, request, exchange, attempt).await;
+        let outcome = endpoint::forward_over_http2(link, self, request, exchange, attempt).await;
         if matches!(outcome, Err(AttemptError::Stale)) {
             // Another connection needs the body from its beginning.
             let is_rewound = request.body.rewind();
@@ -199,13 +203,17 @@ impl ClientSide for H2Client<'_> {
         message: String,
     ) -> Option<usize> {
         self.permit = None;
-        let sent = self.respond.send_response(error.response(), self.is_head);
+        let sent = self
+            .respond
+            .send_response(error.to_h2_response(), self.is_head);
         let mut to = sent.ok()?;
         let length = message.len();
         if self.is_head {
             return Some(0);
         }
-        body::write(&mut to, message.into(), true).await.ok()?;
+        body::send_with_flow_control(&mut to, message.into(), true)
+            .await
+            .ok()?;
         Some(length)
     }
 }
@@ -224,7 +232,7 @@ impl H2Client<'_> {
         mut head: response::Parts,
         body: &mut impl BodySource,
         upload: &mut Upload<'_>,
-        exchange: &mut Exchange<'_>,
+        exchange: &mut HttpExchange<'_>,
         attempt: &Attempt<'_>,
     ) -> bool {
         let status = head.status.as_u16();
@@ -235,7 +243,7 @@ impl H2Client<'_> {
             }
         }
         // A gRPC response without a message (Trailers-Only) has its status in the head.
-        if self.is_grpc && grpc::has_failed(&head.headers) {
+        if self.is_grpc && grpc::has_error_status(&head.headers) {
             exchange.call.fail();
         }
         // The response to a gRPC call ends it, so an upload is of no use after that.
@@ -251,9 +259,9 @@ impl H2Client<'_> {
         else {
             return false;
         };
-        let sending = body::send(body, &mut to, |part| {
+        let sending = body::send_body(body, &mut to, |part| {
             if self.is_grpc
-                && matches!(part, BodyPart::Trailers(trailers) if grpc::has_failed(trailers))
+                && matches!(part, BodyPart::Trailers(trailers) if grpc::has_error_status(trailers))
             {
                 exchange.call.fail();
             }
@@ -261,7 +269,7 @@ impl H2Client<'_> {
         let mut outcome = upload.run_alongside(pin!(sending)).await;
         let is_uploaded = upload.progress.is_complete();
         if keeps_uploading && !is_uploaded && outcome.is_ok() {
-            outcome = boxed_cold(self.finish_upload(upload, &mut to, status, attempt)).await;
+            outcome = box_cold_future(self.finish_upload(upload, &mut to, status, attempt)).await;
         }
         exchange.record_body(body.received_bytes(), outcome.is_ok());
         if let Err(CopyError::From(error)) = &outcome {
@@ -269,7 +277,7 @@ impl H2Client<'_> {
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
             let reason = cause.and_then(h2::Error::reason);
             let reason = reason.unwrap_or(Reason::INTERNAL_ERROR);
-            let is_status = self.is_grpc && grpc::STATUS_RESETS.contains(&reason);
+            let is_status = self.is_grpc && grpc::RESET_CODES_WITH_GRPC_STATUS.contains(&reason);
             if !is_status {
                 exchange.call.fail();
             }
@@ -296,8 +304,8 @@ impl H2Client<'_> {
                 let pause_max = stall_timeout(status, &self.connection.shared.limits);
                 return upload.finish(status, pause_max, attempt).await;
             }
-            let stopping = sleep(STOP_TIMEOUT);
-            let end = upload.finish(status, STOP_TIMEOUT, attempt).await;
+            let stopping = sleep(UPLOAD_STOP_TIMEOUT);
+            let end = upload.finish(status, UPLOAD_STOP_TIMEOUT, attempt).await;
             if end != UploadEnd::Whole {
                 stopping.await;
             }
@@ -320,8 +328,8 @@ impl H2Client<'_> {
     /// # Errors
     /// When the request had to wait, since another endpoint may be the better one now, or the
     /// client has cancelled it.
-    async fn acquire_h1(&mut self, shared: &ProxyState) -> Result<(), AttemptError> {
-        let mut acquiring = pin!(self.connection.links.acquire_h1(&shared.capacity));
+    async fn acquire_h1_permit(&mut self, shared: &ProxyState) -> Result<(), AttemptError> {
+        let mut acquiring = pin!(self.connection.links.acquire_h1_permit(&shared.capacity));
         self.permit = acquiring.as_mut().now_or_never();
         if self.permit.is_some() {
             return Ok(());

@@ -13,7 +13,7 @@ use hyper::{Request, Response, Uri, Version, header, http::request};
 
 use super::{
     super::{
-        exchange::{EndpointSide, Exchange},
+        exchange::{EndpointSide, HttpExchange},
         retry::{Attempt, AttemptError},
         upload::{Upload, UploadProgress},
     },
@@ -27,11 +27,11 @@ use crate::builtin::{http::error_responses::ProxyError, upstream::h2_pool::Reser
 ///
 /// # Errors
 /// When the endpoint does not respond.
-pub(super) async fn forward(
+pub(super) async fn forward_over_http2(
     mut link: ReservedStream,
     client: &mut H2Client<'_>,
     request: &mut H2Request,
-    exchange: &mut Exchange<'_>,
+    exchange: &mut HttpExchange<'_>,
     attempt: &Attempt<'_>,
 ) -> Result<(), AttemptError> {
     let ready = poll_fn(|cx| link.sender.poll_ready(cx)).await;
@@ -45,15 +45,15 @@ pub(super) async fn forward(
                 progress.record_data(bytes.len());
             }
         };
-        let sent = body::send(&mut request.body, &mut to, on_part).await;
+        let sent = body::send_body(&mut request.body, &mut to, on_part).await;
         if sent.is_err() {
             // An endpoint that needs no more of the body says so with this code (RFC 9113, 8.1).
             let reset = poll_fn(|cx| Poll::Ready(to.poll_reset(cx))).await;
             if matches!(reset, Poll::Ready(Ok(Reason::NO_ERROR))) {
-                progress.record_closing();
+                progress.record_endpoint_closing();
             }
         }
-        progress.end(sent)
+        progress.record_end(sent)
     });
     let mut upload = Upload::new(sending, &progress);
     // This block drops the host probe as soon as the response head arrives, because other requests
@@ -66,8 +66,13 @@ pub(super) async fn forward(
             response,
             host_loss,
         };
-        let waiting =
-            exchange.await_head(attempt, client, &mut endpoint, &mut upload, Instant::now());
+        let waiting = exchange.await_response_head(
+            attempt,
+            client,
+            &mut endpoint,
+            &mut upload,
+            Instant::now(),
+        );
         waiting.await?.into_parts()
     };
     let mut body = H2Body::new(body, false);
@@ -110,7 +115,9 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
                 // overloaded.
                 Some(_) if error.is_go_away() => AttemptError::Stale,
                 Some(Reason::REFUSED_STREAM) => AttemptError::Stale,
-                Some(reason) if client.is_grpc && grpc::STATUS_RESETS.contains(&reason) => {
+                Some(reason)
+                    if client.is_grpc && grpc::RESET_CODES_WITH_GRPC_STATUS.contains(&reason) =>
+                {
                     client.respond.send_reset(reason);
                     ProxyError::StreamReset(reason).into()
                 }
@@ -123,7 +130,7 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
         })
     }
 
-    fn poll_host(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_host_loss(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.host_loss.as_mut().poll(cx)
     }
 }

@@ -20,13 +20,13 @@ use h2::client::SendRequest;
 use tokio::time::timeout;
 
 use super::{
-    super::HEAD_BYTES_MAX, CONNECTION_WINDOW_BYTES, FRAMES_BUDGET, RESET_STREAMS_MAX,
+    super::HEAD_BYTES_MAX, CONNECTION_WINDOW_BYTES, FRAME_OVERHEAD_BYTES_MAX, RESET_STREAMS_MAX,
     STREAM_WINDOW_BYTES, StreamWindow,
 };
 use crate::{
     builtin::{
-        http::counted_stream::{ByteCounter, CountedStream, SNIFF_BYTES},
-        link::Link,
+        http::counted_stream::{ByteCounter, CountedStream, PROTOCOL_SNIFF_BYTES},
+        link::ProxyStream,
         upstream::{
             Upstream,
             h2_pool::{ConnectionOwner, PoolLookup, ReservedStream},
@@ -36,22 +36,22 @@ use crate::{
 };
 
 /// Time limit for an endpoint to show that it supports HTTP/2.
-const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
+const SETTINGS_FRAME_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an endpoint is assumed not to support HTTP/2. The shorter `SILENT_ENDPOINT_TTL` applies
 /// if it closed without sending a frame header, since it may have been starting.
 const HTTP1_ONLY_TTL: Duration = Duration::from_secs(60);
 const SILENT_ENDPOINT_TTL: Duration = Duration::from_secs(1);
 /// Type of the first frame of a server (RFC 9113, 6.5).
-const SETTINGS: u8 = 4;
+const SETTINGS_FRAME_TYPE: u8 = 4;
 
 /// Returns a connection for a request of `client`; `None` when the endpoint supports only HTTP/1.1.
 ///
 /// # Errors
 /// When the endpoint cannot be connected to.
-pub(super) async fn open(
+pub(super) async fn get_or_open_connection(
     client: &Arc<ConnectionOwner>,
     upstream: &Arc<Upstream>,
-    dial: impl Future<Output = io::Result<Link>>,
+    dial: impl Future<Output = io::Result<ProxyStream>>,
 ) -> io::Result<Option<ReservedStream>> {
     match upstream.h2_pool.lookup(client) {
         Some(PoolLookup::Stream(reserved)) => return Ok(Some(reserved)),
@@ -76,7 +76,7 @@ pub(super) async fn open(
 /// If the endpoint does not support HTTP/2. The error is the time to wait before trying HTTP/2
 /// again.
 async fn handshake(
-    stream: Link,
+    stream: ProxyStream,
     upstream: Arc<Upstream>,
     requests: Arc<AtomicUsize>,
 ) -> Result<SendRequest<Bytes>, Duration> {
@@ -92,7 +92,7 @@ async fn handshake(
         .max_header_list_size(HEAD_BYTES_MAX as u32)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .data_frame_budget(FRAMES_BUDGET)
+        .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
         .max_concurrent_reset_streams(RESET_STREAMS_MAX)
         .handshake(io)
         .await
@@ -101,20 +101,20 @@ async fn handshake(
     let settings = poll_fn(|cx| {
         let has_ended = Pin::new(&mut connection).poll(cx).is_ready();
         let beginning = lock(&beginning);
-        let is_complete = beginning.len() == SNIFF_BYTES;
-        match is_complete.then(|| beginning[3] == SETTINGS) {
+        let is_complete = beginning.len() == PROTOCOL_SNIFF_BYTES;
+        match is_complete.then(|| beginning[3] == SETTINGS_FRAME_TYPE) {
             Some(true) if !has_ended => Poll::Ready(Ok(())),
             Some(_) => Poll::Ready(Err(HTTP1_ONLY_TTL)),
             None if has_ended => Poll::Ready(Err(SILENT_ENDPOINT_TTL)),
             None => Poll::Pending,
         }
     });
-    let settings = timeout(SETTINGS_TIMEOUT, settings).await;
+    let settings = timeout(SETTINGS_FRAME_TIMEOUT, settings).await;
     settings.unwrap_or(Err(HTTP1_ONLY_TTL))?;
     let mut window = StreamWindow(STREAM_WINDOW_BYTES);
     let ended = poll_fn(move |cx| {
         // This task wakes for every new request, so the window follows the number of requests.
-        window.adapt(requests.load(Acquire), |bytes| {
+        window.adapt_to_stream_count(requests.load(Acquire), |bytes| {
             connection.set_initial_window_size(bytes)
         });
         Pin::new(&mut connection).poll(cx)

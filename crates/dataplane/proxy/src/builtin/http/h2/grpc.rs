@@ -13,7 +13,7 @@ use crate::builtin::metrics::call::ClientDeadline;
 
 /// Codes of a reset stream that a gRPC client reports as a status of its own (`CANCELLED`,
 /// `RESOURCE_EXHAUSTED`, `PERMISSION_DENIED`). The other codes are errors of the instance.
-pub(super) const STATUS_RESETS: [Reason; 3] = [
+pub(super) const RESET_CODES_WITH_GRPC_STATUS: [Reason; 3] = [
     Reason::CANCEL,
     Reason::ENHANCE_YOUR_CALM,
     Reason::INADEQUATE_SECURITY,
@@ -21,13 +21,13 @@ pub(super) const STATUS_RESETS: [Reason; 3] = [
 
 /// Returns whether these fields have the status `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL` or
 /// `UNAVAILABLE`.
-pub(super) fn has_failed(fields: &HeaderMap) -> bool {
+pub(super) fn has_error_status(fields: &HeaderMap) -> bool {
     let status = fields.get("grpc-status");
     status.is_some_and(|status| matches!(status.as_bytes(), b"2" | b"4" | b"13" | b"14"))
 }
 
 /// Returns the deadline of a request with these fields.
-pub(super) fn deadline(fields: &HeaderMap, started: Instant) -> ClientDeadline {
+pub(super) fn parse_client_deadline(fields: &HeaderMap, started: Instant) -> ClientDeadline {
     let timeout = fields.get("grpc-timeout");
     let timeout = timeout.and_then(|value| parse_timeout(value.to_str().ok()?));
     // Subtract a tenth as a margin: the client's timer started earlier than `started`, and its

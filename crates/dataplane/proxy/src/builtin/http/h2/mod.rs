@@ -34,26 +34,26 @@ use super::{
     h2_header_rewrite,
 };
 use crate::builtin::{
-    link::Link, metrics::call_meter::Meter, proxy_state::ProxyState, served_port::ServedPort,
-    tcp::connection::Caller, upstream::h2_pool::ConnectionOwner,
+    link::ProxyStream, metrics::call_meter::CallMeter, proxy_state::ProxyState,
+    served_port::ServedPort, tcp::connection::Caller, upstream::h2_pool::ConnectionOwner,
 };
 
 /// Maximum number of concurrent requests on one client connection.
 const STREAMS_MAX: u32 = 256;
-/// Flow-control window of a stream in bytes, while at most [`FULL_WINDOW_STREAMS`] streams share a
-/// connection. It shrinks to `STREAM_WINDOW_BYTES_MIN` at [`STREAMS_MAX`] streams.
+/// Flow-control window of a stream in bytes, while at most [`FULL_WINDOW_STREAMS_MAX`] streams
+/// share a connection. It shrinks to `STREAM_WINDOW_BYTES_MIN` at [`STREAMS_MAX`] streams.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const STREAM_WINDOW_BYTES_MIN: u32 = 64 << 10;
 /// Maximum number of streams on a connection that get the full window. With more, all windows
 /// shrink.
-const FULL_WINDOW_STREAMS: usize = 16;
+const FULL_WINDOW_STREAMS_MAX: usize = 16;
 /// Flow-control window of a connection, in bytes. Slow receivers can hold at most 48 MiB of it: the
 /// sum of the initial windows of [`STREAMS_MAX`] streams opened one after the other. The remainder
 /// is always free for the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Maximum memory overhead, in bytes, of the small DATA frames that are buffered on one connection
 /// before they are coalesced.
-const FRAMES_BUDGET: usize = 128 << 20;
+const FRAME_OVERHEAD_BYTES_MAX: usize = 128 << 20;
 /// Number of cancelled streams for which late data is tolerated. Data on further ones counts as a
 /// peer error, and 1,024 such errors close a connection, however old it is. A client may repeatedly
 /// cancel all of its requests at once.
@@ -66,7 +66,11 @@ struct StreamWindow(u32);
 impl StreamWindow {
     /// Adapts the window to the number of streams. `announce` fails while the peer has not
     /// confirmed the last change; the next call then tries again.
-    fn adapt(&mut self, streams: usize, announce: impl FnOnce(u32) -> Result<(), h2::Error>) {
+    fn adapt_to_stream_count(
+        &mut self,
+        streams: usize,
+        announce: impl FnOnce(u32) -> Result<(), h2::Error>,
+    ) {
         let wanted = stream_window(streams);
         // Hysteresis: grow the window late, so that a stream count near a threshold does not change
         // it with every request.
@@ -80,7 +84,7 @@ impl StreamWindow {
 /// Window of each stream while `streams` share a connection.
 fn stream_window(streams: usize) -> u32 {
     let share = streams
-        .div_ceil(FULL_WINDOW_STREAMS)
+        .div_ceil(FULL_WINDOW_STREAMS_MAX)
         .max(1)
         .next_power_of_two();
     let share = u32::try_from(share).unwrap_or(u32::MAX);
@@ -94,11 +98,11 @@ pub(super) async fn serve(
     early: Bytes,
     caller: Caller,
     port: &Arc<ServedPort>,
-    meter: &Arc<Meter>,
+    meter: &Arc<CallMeter>,
     shared: &Arc<ProxyState>,
 ) {
     let io = CountedStream {
-        stream: Link::Tcp(client),
+        stream: ProxyStream::Tcp(client),
         byte_counter: ByteCounter::Client(port.clone()),
         prefetched: early,
         sniffed: None,
@@ -108,7 +112,7 @@ pub(super) async fn serve(
         .max_header_list_size(HEAD_BYTES_MAX as u32)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .data_frame_budget(FRAMES_BUDGET)
+        .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
         .max_concurrent_reset_streams(RESET_STREAMS_MAX)
         .handshake::<_, Bytes>(io);
     let Ok(Ok(mut connection)) = timeout(shared.limits.client_timeout, handshake).await else {
@@ -130,7 +134,7 @@ pub(super) async fn serve(
     let mut pings = None;
     let mut window = StreamWindow(STREAM_WINDOW_BYTES);
     loop {
-        window.adapt(streams.len(), |bytes| {
+        window.adapt_to_stream_count(streams.len(), |bytes| {
             connection.set_initial_window_size(bytes)
         });
         tokio::select! {
@@ -159,12 +163,12 @@ pub(super) async fn serve(
             Some(joined) = streams.join_next() => {
                 if matches!(joined, Ok(true)) {
                     pings = pings.or_else(|| connection.ping_pong());
-                    pings.iter_mut().for_each(wake_client);
+                    pings.iter_mut().for_each(ping_client);
                 }
             }
             // Close an idle connection if other clients are waiting for capacity.
             () = sleep(shared.limits.idle_timeout_crowded()), if streams.is_empty() && !is_retiring => {
-                if shared.is_crowded() {
+                if shared.has_waiting_clients() {
                     is_retiring = true;
                     connection.graceful_shutdown();
                 }
@@ -180,7 +184,7 @@ pub(super) async fn serve(
 
 /// Sends a PING to the client after an upload that has outlasted its response. curl 7 does not
 /// notice that its own last frame has closed the stream until it receives another frame.
-fn wake_client(pings: &mut PingPong) {
+fn ping_client(pings: &mut PingPong) {
     // Takes the reply to the previous ping. While that is missing, no further one is sent.
     let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));
     let _ = pings.send_ping(Ping::opaque());
@@ -194,7 +198,7 @@ mod tests {
     fn slow_streams_never_fill_the_window_of_their_connection() {
         let mut window = StreamWindow(STREAM_WINDOW_BYTES);
         let mut follow = |streams| {
-            window.adapt(streams, |_| Ok(()));
+            window.adapt_to_stream_count(streams, |_| Ok(()));
             window.0
         };
         let total: u32 = (1..=STREAMS_MAX as usize).map(&mut follow).sum();

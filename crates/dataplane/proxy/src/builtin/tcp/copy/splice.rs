@@ -25,12 +25,12 @@ use sys::process::descriptors;
 /// Capacity of a pipe in bytes: four times Linux's default, so that a pair of calls moves more.
 const PIPE_BYTES: usize = 256 * 1024;
 /// Maximum number of pipes that are kept for reuse; each takes two file descriptors.
-const IDLE_MAX: usize = 32;
+const IDLE_PIPES_MAX: usize = 32;
 
-static IDLE: Mutex<Vec<Pipe>> = Mutex::new(Vec::new());
+static IDLE_PIPES: Mutex<Vec<Pipe>> = Mutex::new(Vec::new());
 /// Permits for pipes.
-static PERMITS: LazyLock<Semaphore> =
-    LazyLock::new(|| Semaphore::new(pipes_max(descriptors::limit())));
+static PIPE_PERMITS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(pipes_max(descriptors::open_files_limit())));
 
 /// An empty pipe.
 #[derive(Debug)]
@@ -53,11 +53,11 @@ pub(super) async fn transfer(
     moved: impl Fn(usize),
 ) -> Result<(), CopyError> {
     // Without file descriptors, copying still works.
-    let Ok(pipe) = Pipe::borrow() else {
+    let Ok(pipe) = Pipe::take_from_pool() else {
         return Ok(());
     };
     while *left > 0 {
-        let count = match pipe.fill(from, *left) {
+        let count = match pipe.fill_from(from, *left) {
             Ok(0) => break,
             Ok(count) => count,
             Err(error) if error.kind() == ErrorKind::WouldBlock => break,
@@ -68,18 +68,18 @@ pub(super) async fn transfer(
         moved(count);
         coop::consume_budget().await;
     }
-    pipe.give_back();
+    pipe.return_to_pool();
     Ok(())
 }
 
 impl Pipe {
-    fn borrow() -> io::Result<Self> {
-        let idle = lock(&IDLE).pop();
+    fn take_from_pool() -> io::Result<Self> {
+        let idle = lock(&IDLE_PIPES).pop();
         idle.map_or_else(Self::new, Ok)
     }
 
     fn new() -> io::Result<Self> {
-        let permit = PERMITS.try_acquire().map_err(io::Error::other)?;
+        let permit = PIPE_PERMITS.try_acquire().map_err(io::Error::other)?;
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
         // The kernel refuses this if the user has many pipes; the pipe then keeps its default size.
         let bytes = fcntl_setpipe_size(&writer, PIPE_BYTES).unwrap_or(64 * 1024);
@@ -91,17 +91,24 @@ impl Pipe {
         })
     }
 
-    fn give_back(self) {
-        let mut idle = lock(&IDLE);
-        if idle.len() < IDLE_MAX {
+    fn return_to_pool(self) {
+        let mut idle = lock(&IDLE_PIPES);
+        if idle.len() < IDLE_PIPES_MAX {
             idle.push(self);
         }
     }
 
-    fn fill(&self, from: &TcpStream, most: u64) -> io::Result<usize> {
+    fn fill_from(&self, from: &TcpStream, most: u64) -> io::Result<usize> {
         let most = usize::try_from(most).map_or(self.bytes, |most| most.min(self.bytes));
         from.try_io(Interest::READABLE, || {
-            Ok(splice(from, None, &self.writer, None, most, flags())?)
+            Ok(splice(
+                from,
+                None,
+                &self.writer,
+                None,
+                most,
+                splice_flags(),
+            )?)
         })
     }
 
@@ -109,7 +116,7 @@ impl Pipe {
         while count > 0 {
             let written = to
                 .async_io(Interest::WRITABLE, || {
-                    Ok(splice(&self.reader, None, to, None, count, flags())?)
+                    Ok(splice(&self.reader, None, to, None, count, splice_flags())?)
                 })
                 .await?;
             if written == 0 {
@@ -121,7 +128,7 @@ impl Pipe {
     }
 }
 
-fn flags() -> SpliceFlags {
+fn splice_flags() -> SpliceFlags {
     SpliceFlags::MOVE | SpliceFlags::NONBLOCK
 }
 

@@ -143,7 +143,7 @@ async fn endpoint_that_fails_during_an_accepted_upload_resets_the_client() {
     let passing =
         async { tokio::try_join!(client.write_all(&data), endpoint.read_exact(&mut received)) };
     succeed("a part of the body", passing).await;
-    tcp::connection::reset(endpoint);
+    tcp::connection::close_with_reset(endpoint);
     send(&mut client, "x").await;
     assert_eq!(read_to_end(&mut client).await, RESET);
 }
@@ -155,7 +155,7 @@ async fn unread_body_is_never_parsed_as_a_request() {
     for response in [ACCEPTED, &closing] {
         let (mut client, endpoint, _) =
             respond_early(&mut pair, &post(ENDLESS, ""), response).await;
-        tcp::connection::reset(endpoint);
+        tcp::connection::close_with_reset(endpoint);
         send(&mut client, &GET.repeat(3)).await;
         // The proxy does not discard data forever.
         for _ in 0..20 {
@@ -181,7 +181,7 @@ async fn declined_upload_is_discarded_and_the_next_request_is_served() {
         assert_contains(&head, KEEPS);
         // A server may close long after its response.
         skip(1).await;
-        tcp::connection::reset(endpoint);
+        tcp::connection::close_with_reset(endpoint);
         send(
             &mut client,
             &format!("{body}GET /next HTTP/1.1\r\nHost: w\r\n\r\n"),

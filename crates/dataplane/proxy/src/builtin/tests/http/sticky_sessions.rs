@@ -1,6 +1,6 @@
 //! Sticky routes, and connections that end with their instance.
 
-use catalog::Sticky;
+use catalog::StickyMode;
 use routes::{Balancing, Endpoint};
 
 use super::*;
@@ -8,7 +8,7 @@ use crate::test_data::endpoint;
 
 fn sticky(kind: &str, endpoints: &[Endpoint], draining: &[Endpoint]) -> Route {
     let balancing = Balancing {
-        sticky: Sticky::parse(kind),
+        sticky: StickyMode::parse(kind),
         draining: draining.to_vec(),
         ..Balancing::default()
     };

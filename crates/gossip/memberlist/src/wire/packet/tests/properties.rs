@@ -30,13 +30,13 @@ fn any_bytes(max: usize) -> impl Strategy<Value = Bytes> {
     proptest::collection::vec(any::<u8>(), 0..=max).prop_map(Bytes::from)
 }
 
-fn any_source() -> impl Strategy<Value = Option<Source>> {
+fn any_source() -> impl Strategy<Value = Option<ReplyAddress>> {
     let source = (
         any_addr(),
         1_u16..,
         prop_oneof![Just(String::new()), any_name()],
     );
-    proptest::option::of(source.prop_map(|(addr, port, node)| Source { addr, port, node }))
+    proptest::option::of(source.prop_map(|(addr, port, node)| ReplyAddress { addr, port, node }))
 }
 
 fn any_versions() -> impl Strategy<Value = Versions> {

@@ -31,7 +31,7 @@ fn container(bindings: &[(&str, u16, u16)]) -> Container {
 /// Returns the announced endpoints and the warnings.
 fn announced(container: &Container, advertise_ip: &str) -> (Vec<String>, String) {
     let mut warnings = Vec::new();
-    let ports = ports(container, advertise_ip.parse().unwrap(), &mut warnings);
+    let ports = collect_public_ports(container, advertise_ip.parse().unwrap(), &mut warnings);
     let endpoints = ports.announced.iter();
     let endpoints =
         endpoints.map(|port| format!("{} {} <- {}", port.ip, port.port, port.service_port));
@@ -41,9 +41,9 @@ fn announced(container: &Container, advertise_ip: &str) -> (Vec<String>, String)
 
 /// The endpoints in the container behind a port of an IPv4 host.
 fn behind(container: &Container, port: u16) -> Vec<String> {
-    let bindings = ports(container, IPV4.parse().unwrap(), &mut Vec::new()).bindings;
+    let bindings = collect_public_ports(container, IPV4.parse().unwrap(), &mut Vec::new()).bindings;
     let binding = bindings.iter().find(|binding| binding.port == port);
-    let endpoints = binding.unwrap().endpoints();
+    let endpoints = binding.unwrap().container_endpoints();
     endpoints.map(|endpoint| endpoint.to_string()).collect()
 }
 
@@ -191,7 +191,7 @@ fn old_engines_serve_both_families_at_one_port() {
         let container = container(&[(listed, 80, 32768)]);
         let advertise_ip: IpAddr = advertise_ip.parse().unwrap();
         let announced = |container: &Container| {
-            let ports = ports(container, advertise_ip, &mut Vec::new());
+            let ports = collect_public_ports(container, advertise_ip, &mut Vec::new());
             ports.announced.first().map(|port| port.ip.clone())
         };
         assert_eq!(announced(&container), None);
@@ -248,7 +248,7 @@ fn locality_any_is_announced_only_where_it_is_not_the_default() {
             ..context()
         };
         let instance = map_container(&container, context).instance.unwrap();
-        let is_announced = instance.service.traits.is_used_anywhere();
+        let is_announced = instance.service.traits.has_any_locality();
         assert_eq!(is_announced, expected, "{ip} {locality:?}");
     }
 }

@@ -24,7 +24,7 @@ use net::{
 use sys::process::descriptors::is_exhaustion;
 
 /// Maximum number of a container's ports that are tested.
-const PORTS_MAX: usize = 16;
+const TESTED_PORTS_MAX: usize = 16;
 /// A port at which no process can listen.
 const CLOSED_PORT: u16 = 0;
 
@@ -135,7 +135,7 @@ impl ReachabilityTarget {
                 // The container's own firewall may drop the packets, as for the routing mesh of a
                 // swarm.
                 let inside = self.test_ports(ip, Some(entrance), limit).await;
-                way.unreachable = self.silent_ports(&inside);
+                way.unreachable = self.unresponsive_ports(&inside);
             }
             (Ok(entrance), Some(mut answers)) => {
                 let inside = self.test_ports(ip, Some(entrance), limit).await;
@@ -154,7 +154,7 @@ impl ReachabilityTarget {
             }
             (Err(obstacle), answers) => {
                 way.unreachable = match answers {
-                    Some(answers) => self.silent_ports(&answers),
+                    Some(answers) => self.unresponsive_ports(&answers),
                     None => self.ports.clone(),
                 };
                 way.namespace_error = (!way.unreachable.is_empty()).then_some(obstacle);
@@ -165,7 +165,7 @@ impl ReachabilityTarget {
 
     /// Returns the ports that did not respond. Untested ports get the result of the last tested
     /// one.
-    fn silent_ports(&self, answers: &[ConnectOutcome]) -> Vec<u16> {
+    fn unresponsive_ports(&self, answers: &[ConnectOutcome]) -> Vec<u16> {
         let is_silent = |index: usize| {
             answers.get(index).or_else(|| answers.last()) == Some(&ConnectOutcome::Silent)
         };
@@ -228,7 +228,7 @@ impl ReachabilityTarget {
         limit: Duration,
     ) -> Vec<ConnectOutcome> {
         let mut tests = JoinSet::new();
-        for port in self.ports.iter().copied().take(PORTS_MAX) {
+        for port in self.ports.iter().copied().take(TESTED_PORTS_MAX) {
             tests.spawn(async move {
                 let test = |port| test_port(SocketAddr::new(ip, port), entrance, limit);
                 let answer = match test(port).await {
@@ -261,7 +261,8 @@ impl ReachabilityTarget {
         let inode = fs::metadata(format!("/proc/{process}/ns/net"))
             .map_err(obstacle)?
             .ino();
-        let inside = namespace::inside(process, inode, || Ok(interfaces())).map_err(obstacle)?;
+        let inside =
+            namespace::run_in_namespace(process, inode, || Ok(interfaces())).map_err(obstacle)?;
         let has_address = inside
             .iter()
             .any(|interface| interface.addresses.contains(&ip));

@@ -19,7 +19,7 @@ use self::reference::{Head, MessageKind};
 use super::{
     super::head_error::ParseResult,
     body::BodyRelay,
-    chunks::{BodyEncoding, Sender},
+    chunks::{BodyEncoding, BodySender},
     endpoint_connection::H1Connection,
     head::Framing,
     request::{self, Request},
@@ -31,7 +31,7 @@ use crate::builtin::{
         input::FuzzInput,
         scripted_peer::{self, ScriptedPeer},
     },
-    link::Link,
+    link::ProxyStream,
     upstream::{Upstream, h1_pool::KeepAlive},
 };
 
@@ -76,7 +76,7 @@ pub(in crate::builtin) async fn run(input: &FuzzInput) {
 async fn forward(input: &FuzzInput, pieces: Vec<&[u8]>) -> Vec<ForwardedMessage> {
     let (near, far) = scripted_peer::connection();
     let mut relay = Relay {
-        link: H1Connection::fresh(Link::Tcp(near)),
+        link: H1Connection::from_new_stream(ProxyStream::Tcp(near)),
         wire: ScriptedPeer::new(&far, pieces),
         text: &input.text,
         received: AtomicU64::new(0),
@@ -100,13 +100,13 @@ async fn forward(input: &FuzzInput, pieces: Vec<&[u8]>) -> Vec<ForwardedMessage>
 }
 
 fn read_request(bytes: &[u8], out: &mut Vec<u8>) -> ParseResult<Request> {
-    request::read(bytes, b"10.1.2.3", ADDRESS, out, |_| ())
+    request::parse_and_rewrite_head(bytes, b"10.1.2.3", ADDRESS, out, |_| ())
 }
 
 fn check_pool(link: H1Connection, keep_alive: KeepAlive, idle_time: Duration, has_surplus: bool) {
     let (upstream, now) = (Upstream::new(ADDRESS.into()), Instant::now());
     let pool = &upstream.h1_pool;
-    link.put_back(keep_alive, now, &upstream);
+    link.return_to_pool(keep_alive, now, &upstream);
     let is_reused = pool
         .take(now + idle_time, false, None, Duration::ZERO)
         .is_some();
@@ -129,7 +129,7 @@ impl<'a> Relay<'a> {
                 assert!(out.is_empty(), "a refused request is not forwarded");
                 break;
             }
-            let body = BodyRelay::new(Sender::Client, request.framing, BodyEncoding::Chunks);
+            let body = BodyRelay::new(BodySender::Client, request.framing, BodyEncoding::Chunks);
             self.body(&head, MessageKind::Request, body, out).await?;
             if !request.keeps_alive {
                 break;
@@ -144,15 +144,16 @@ impl<'a> Relay<'a> {
     async fn response(&mut self, request: &Request) -> Option<KeepAlive> {
         for _ in 0..MESSAGES_MAX {
             let mut out = Vec::new();
-            let read =
-                |bytes: &[u8]| response::read(bytes, request, ClientReuse::Possible, &mut out);
+            let read = |bytes: &[u8]| {
+                response::parse_and_rewrite_head(bytes, request, ClientReuse::Possible, &mut out)
+            };
             let (head, message) = self.head(read).await?;
             let response = match message {
                 ResponseMessage::Response(response) => response,
                 ResponseMessage::Interim(interim) if interim.is_empty() => continue,
                 ResponseMessage::Interim(interim) => {
                     let body =
-                        BodyRelay::new(Sender::Endpoint, Framing::Empty, BodyEncoding::Plain);
+                        BodyRelay::new(BodySender::Endpoint, Framing::Empty, BodyEncoding::Plain);
                     self.body(&head, MessageKind::Bodiless, body, interim)
                         .await?;
                     continue;
@@ -167,7 +168,7 @@ impl<'a> Relay<'a> {
             let ends_with_connection =
                 Head::read(&out).is_some_and(|sent| sent.is_eof_delimited(kind));
             assert!(!(ends_with_connection && response.keeps_client));
-            let body = BodyRelay::new(Sender::Endpoint, response.framing, response.encoding);
+            let body = BodyRelay::new(BodySender::Endpoint, response.framing, response.encoding);
             self.body(&head, kind, body, out).await?;
             let keep_alive = response.keep_alive.filter(|_| response.status != 101)?;
             assert!(head.allows_keep_alive() && !head.is_eof_delimited(kind));
@@ -254,7 +255,7 @@ impl<'a> Relay<'a> {
 }
 
 fn reader<'a>(link: &'a mut H1Connection, received: &'a AtomicU64) -> Reader<'a> {
-    socket::split(
+    socket::split_counted(
         link.stream.socket(),
         &mut link.read_buffer,
         received,

@@ -4,16 +4,16 @@ use proptest::{collection::vec, prelude::*};
 
 use super::{
     super::{
-        chunks::{BodyEncoding, ChunkError, ChunkedDecoder, Sender},
-        head::may_contain_end,
+        chunks::{BodyEncoding, BodySender, ChunkError, ChunkedDecoder},
+        head::may_contain_head_end,
         response::{self, ClientReuse},
     },
     read, request,
 };
 
 fn pass(text: &[u8], form: BodyEncoding) -> Result<(String, usize, bool), ChunkError> {
-    let (mut chunks, mut out) = (ChunkedDecoder::new(Sender::Client), Vec::new());
-    let used = chunks.advance(text, form, &mut out)?;
+    let (mut chunks, mut out) = (ChunkedDecoder::new(BodySender::Client), Vec::new());
+    let used = chunks.decode(text, form, &mut out)?;
     Ok((String::from_utf8(out).unwrap(), used, chunks.is_finished()))
 }
 
@@ -62,9 +62,9 @@ fn long_trailers_reach_only_a_client_that_has_asked_for_trailers() {
 
 #[test]
 fn folded_trailers_of_an_endpoint_are_joined() {
-    let (mut chunks, mut out) = (ChunkedDecoder::new(Sender::Endpoint), Vec::new());
+    let (mut chunks, mut out) = (ChunkedDecoder::new(BodySender::Endpoint), Vec::new());
     let text = b"0\r\nX: a\r\n b\r\n\r\n";
-    let used = chunks.advance(text, BodyEncoding::Chunks, &mut out);
+    let used = chunks.decode(text, BodyEncoding::Chunks, &mut out);
     assert_eq!(used, Ok(text.len()));
     assert_eq!(out, b"0\r\nx: a   b\r\n\r\n");
 }
@@ -123,7 +123,7 @@ fn in_pieces(text: &[u8], cuts: &[usize]) -> String {
     let mut searched = 0;
     for end in cuts.iter().copied().chain([text.len()]) {
         let bytes = &text[..end.min(text.len())];
-        if bytes.len() <= searched || (searched > 0 && !may_contain_end(bytes, searched)) {
+        if bytes.len() <= searched || (searched > 0 && !may_contain_head_end(bytes, searched)) {
             searched = searched.max(bytes.len());
             continue;
         }
@@ -199,21 +199,21 @@ proptest! {
         }
         text.extend_from_slice(format!("0\r\nx-{trailer}\r\n\r\nmore").as_bytes());
         cuts.sort_unstable();
-        let (mut whole, mut expected) = (ChunkedDecoder::new(Sender::Client), Vec::new());
-        let used = whole.advance(&text, BodyEncoding::Chunks, &mut expected).unwrap();
+        let (mut whole, mut expected) = (ChunkedDecoder::new(BodySender::Client), Vec::new());
+        let used = whole.decode(&text, BodyEncoding::Chunks, &mut expected).unwrap();
         prop_assert_eq!(used, text.len() - 4);
         prop_assert_eq!(whole.data_bytes as usize, data.concat().len());
-        let (mut chunks, mut out, mut at) = (ChunkedDecoder::new(Sender::Client), Vec::new(), 0);
+        let (mut chunks, mut out, mut at) = (ChunkedDecoder::new(BodySender::Client), Vec::new(), 0);
         for end in cuts.into_iter().chain([text.len()]) {
             let end = end.min(text.len()).max(at);
-            at += chunks.advance(&text[at..end], BodyEncoding::Chunks, &mut out).unwrap();
+            at += chunks.decode(&text[at..end], BodyEncoding::Chunks, &mut out).unwrap();
         }
         prop_assert!(chunks.is_finished());
         prop_assert_eq!(at, used);
         prop_assert_eq!(&out, &expected);
         // The output is a body with the same data.
-        let (mut again, mut plain) = (ChunkedDecoder::new(Sender::Client), Vec::new());
-        prop_assert_eq!(again.advance(&out, BodyEncoding::Plain, &mut plain).unwrap(), out.len());
+        let (mut again, mut plain) = (ChunkedDecoder::new(BodySender::Client), Vec::new());
+        prop_assert_eq!(again.decode(&out, BodyEncoding::Plain, &mut plain).unwrap(), out.len());
         prop_assert_eq!(plain, data.concat());
     }
 
@@ -222,8 +222,8 @@ proptest! {
         let prefix = ["", "GET / HTTP/1.1\r\n", "HTTP/1.1 200 OK\r\n", "1\r\na\r\n"][prefix];
         let text = [prefix.as_bytes(), &bytes].concat();
         let _ = read(&text);
-        let _ = response::read(&text, &request("GET / HTTP/1.1", "").0, ClientReuse::Possible, &mut Vec::new());
-        let _ = ChunkedDecoder::new(Sender::Client).advance(&text, BodyEncoding::Chunks, &mut Vec::new());
-        let _ = may_contain_end(&text, text.len() / 2);
+        let _ = response::parse_and_rewrite_head(&text, &request("GET / HTTP/1.1", "").0, ClientReuse::Possible, &mut Vec::new());
+        let _ = ChunkedDecoder::new(BodySender::Client).decode(&text, BodyEncoding::Chunks, &mut Vec::new());
+        let _ = may_contain_head_end(&text, text.len() / 2);
     }
 }

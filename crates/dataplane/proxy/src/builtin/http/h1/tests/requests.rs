@@ -1,7 +1,7 @@
 //! Tests of request heads, valid ones and those that two readers could interpret differently.
 
 use super::{
-    super::head::{Framing, may_contain_end},
+    super::head::{Framing, may_contain_head_end},
     read, request,
 };
 
@@ -215,7 +215,7 @@ fn incomplete_head_is_parsed_again_only_at_a_possible_end() {
     ] {
         let text = bytes.as_bytes();
         assert_eq!(
-            may_contain_end(text, searched),
+            may_contain_head_end(text, searched),
             may,
             "{bytes:?} from {searched}"
         );

@@ -17,7 +17,12 @@ fn get() -> Request {
 /// A valid final response, and the head for the client.
 fn response(text: &str, request: &Request) -> (Response, String) {
     let mut out = Vec::new();
-    match response::read(text.as_bytes(), request, ClientReuse::Possible, &mut out) {
+    match response::parse_and_rewrite_head(
+        text.as_bytes(),
+        request,
+        ClientReuse::Possible,
+        &mut out,
+    ) {
         Ok(Some((_, ResponseMessage::Response(response)))) => {
             (response, String::from_utf8(out).unwrap())
         }
@@ -29,7 +34,8 @@ fn response(text: &str, request: &Request) -> (Response, String) {
 /// its body.
 fn verdict(text: &str, request: &Request) -> String {
     let mut out = b"request".to_vec();
-    let outcome = response::read(text.as_bytes(), request, ClientReuse::Possible, &mut out);
+    let outcome =
+        response::parse_and_rewrite_head(text.as_bytes(), request, ClientReuse::Possible, &mut out);
     let message = outcome.map(|head| head.expect("a complete head").1);
     let Ok(ResponseMessage::Response(first)) = message else {
         assert_eq!(out, b"request", "the request may be needed again");
@@ -115,7 +121,7 @@ fn folded_fields_are_joined_and_the_body_is_left_alone() {
     let text = format!("{head} Content-Length: 1\r\n 2");
     let mut out = Vec::new();
     for end in 0..=text.len() {
-        let read = response::read(
+        let read = response::parse_and_rewrite_head(
             &text.as_bytes()[..end],
             &get(),
             ClientReuse::Possible,
@@ -145,7 +151,8 @@ fn rejection_names_the_field_but_not_its_value() {
     ] {
         let head = format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n").into_bytes();
         let error =
-            response::read(&head, &get(), ClientReuse::Possible, &mut Vec::new()).unwrap_err();
+            response::parse_and_rewrite_head(&head, &get(), ClientReuse::Possible, &mut Vec::new())
+                .unwrap_err();
         let text = response::to_proxy_error(&head, error).body_text("web");
         let expected = format!("web sent a malformed response: {fault}");
         assert!(

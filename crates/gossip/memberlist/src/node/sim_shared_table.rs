@@ -18,7 +18,7 @@ const ROW_OVERHEAD_BYTES: usize = 62;
 
 /// Time since the death of members that are dead from the start. Longer than dead members receive
 /// gossip.
-const DEAD_FOR: Duration = Duration::from_secs(3600);
+const PREFILLED_DEATH_AGE: Duration = Duration::from_secs(3600);
 
 /// Row of a node's table, shared between nodes.
 #[derive(Debug, Clone)]
@@ -48,7 +48,7 @@ impl SharedRow {
 
     fn entry(&self, now: Instant) -> MemberEntry {
         let died = now
-            .checked_sub(DEAD_FOR)
+            .checked_sub(PREFILLED_DEATH_AGE)
             .filter(|_| self.state == NodeState::Dead);
         MemberEntry {
             announcement: self.announcement.clone(),
@@ -111,7 +111,7 @@ impl Node {
         self.table.find(&self.config.name).map(SharedRow::from)
     }
 
-    /// Returns all rows that [`Node::push_pull`] sends to peers of the same kind.
+    /// Returns all rows that [`Node::local_push_pull_state`] sends to peers of the same kind.
     pub(crate) fn shared_rows(&self) -> Vec<SharedRow> {
         self.table
             .iter()
