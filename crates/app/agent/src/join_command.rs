@@ -48,7 +48,7 @@ use tracing::info;
 use super::{Agent, host_keys::host_settings};
 
 /// The `part` (component name) of the problems that this module reports.
-const PROBLEM_COMPONENT: &str = "join";
+const PROBLEM_CATEGORY: &str = "join";
 /// Maximum number of hosts that a message names.
 const HOSTS_IN_MESSAGE_MAX: usize = 4;
 
@@ -107,7 +107,7 @@ impl JoinCommands {
         {
             let decision = tokio::select! {
                 decision = self.evaluate_join_request(agent, flags, order) => decision,
-                () = reply_tx.closed() => Err(Problem::failed(PROBLEM_COMPONENT, "the command was interrupted")),
+                () = reply_tx.closed() => Err(Problem::failed(PROBLEM_CATEGORY, "the command was interrupted")),
             };
             let outcome = async { self.apply_decision(decision?).await }.await;
             let (reply, new_line) = match outcome {
@@ -146,7 +146,7 @@ impl JoinCommands {
             None => self.begin_cluster(agent, flags, order.address).await,
             Some(Ok(token)) => self.join(agent, flags, token, order.may_leave).await,
             Some(Err(error)) => {
-                Err(Problem::failed(PROBLEM_COMPONENT, "the join line is not valid").because(error))
+                Err(Problem::failed(PROBLEM_CATEGORY, "the join line is not valid").because(error))
             }
         }
     }
@@ -237,7 +237,7 @@ impl JoinCommands {
         if !others.is_empty() {
             let others = format_list_up_to(others, HOSTS_IN_MESSAGE_MAX);
             return Err(
-                Problem::failed(PROBLEM_COMPONENT, "this agent has no join line")
+                Problem::failed(PROBLEM_CATEGORY, "this agent has no join line")
                     .because(format!(
                         "it is in a cluster with {others} in plain text, and a \
                      new key would disconnect it from them"
@@ -336,7 +336,7 @@ impl JoinCommands {
             move || JoinCandidate::new(&directory, &token, host_settings(&next, ip), gossip);
         let candidate = run_blocking_work(prepare).await;
         candidate.map_err(|error| {
-            Problem::failed(PROBLEM_COMPONENT, "cannot generate a key pair").because(error)
+            Problem::failed(PROBLEM_CATEGORY, "cannot generate a key pair").because(error)
         })
     }
 
@@ -382,7 +382,7 @@ impl JoinCommands {
             "this host is in a cluster with {}",
             format_list_up_to(peers, HOSTS_IN_MESSAGE_MAX)
         );
-        let problem = Problem::failed(PROBLEM_COMPONENT, what)
+        let problem = Problem::failed(PROBLEM_CATEGORY, what)
             .because("the join line lists no live member of that cluster");
         Err(problem.fix(
             "to leave that cluster, use --force; to add the other host to it \
@@ -450,7 +450,7 @@ impl JoinLineHosts {
                 "SIDECAR_GOSSIP_ALLOW on this host does not allow {}",
                 first.ip()
             );
-            return Err(Problem::failed(PROBLEM_COMPONENT, what)
+            return Err(Problem::failed(PROBLEM_CATEGORY, what)
                 .fix("add that cluster's network to SIDECAR_GOSSIP_ALLOW, and restart the agent"));
         }
         let mut in_order = Vec::new();
@@ -462,7 +462,7 @@ impl JoinLineHosts {
             Ok(admission) => Ok(admission),
             Err(Some((address, error))) => Err(self.seeds.problem(&self.addresses[&address], error.kind, error.reason)),
             Err(None) => Err(self.unresolved.clone().unwrap_or_else(|| {
-                Problem::failed(PROBLEM_COMPONENT, "the join line lists no other host")
+                Problem::failed(PROBLEM_CATEGORY, "the join line lists no other host")
                     .because("it was created on a machine with this host's address, but this host does not have its key")
                     .fix("run this on a member, and use the join line that it prints")
                     .run("sudo sidecar invite")
@@ -484,7 +484,7 @@ fn config_with_join_line(
     config.map_err(|errors| {
         let errors = Vec::from_iter(errors.iter().map(ToString::to_string));
         Problem::failed(
-            PROBLEM_COMPONENT,
+            PROBLEM_CATEGORY,
             "the agent's settings conflict with the join line",
         )
         .because(errors.join("; "))
@@ -498,7 +498,7 @@ fn key_in_settings_problem(config: &Config) -> Problem {
         GossipKeys::Token(_) | GossipKeys::None => "SIDECAR_JOIN",
     };
     Problem::failed(
-        PROBLEM_COMPONENT,
+        PROBLEM_CATEGORY,
         format!("the agent's settings have {variable}, which takes precedence over `sidecar join`"),
     )
     .fix(
@@ -511,7 +511,7 @@ fn first_key_problem(directory: Option<&Path>, error: NewClusterKeyError) -> Pro
     match error {
         NewClusterKeyError::Failed(error) => store_failure_problem(directory, &error),
         in_use @ NewClusterKeyError::InUse(_) => Problem::failed(
-            PROBLEM_COMPONENT,
+            PROBLEM_CATEGORY,
             "this agent runs without its join line",
         )
         .because(in_use)
@@ -524,7 +524,7 @@ fn first_key_problem(directory: Option<&Path>, error: NewClusterKeyError) -> Pro
 
 fn store_failure_problem(directory: Option<&Path>, error: &io::Error) -> Problem {
     let Some(directory) = directory else {
-        return Problem::failed(PROBLEM_COMPONENT, "cannot store the join line")
+        return Problem::failed(PROBLEM_CATEGORY, "cannot store the join line")
             .fix("set SIDECAR_STATE_DIR to a writable directory, and restart the agent");
     };
     let remedy = match error.kind() {
@@ -533,7 +533,7 @@ fn store_failure_problem(directory: Option<&Path>, error: &io::Error) -> Problem
     };
     let path = directory.display();
     let what = format!("cannot store the join line in SIDECAR_STATE_DIR {path}");
-    Problem::failed(PROBLEM_COMPONENT, what)
+    Problem::failed(PROBLEM_CATEGORY, what)
         .because(error)
         .fix(format!("{remedy}, and run the command again"))
 }

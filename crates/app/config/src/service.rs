@@ -20,7 +20,7 @@ use super::{
 };
 
 /// The `part` (component name) of this module's problems, and their step name in `sidecar doctor`.
-pub const PROBLEM_COMPONENT: &str = "settings-file";
+pub const PROBLEM_CATEGORY: &str = "settings-file";
 /// The command that applies a changed file.
 pub const RESTART_COMMAND: &str = "sudo systemctl restart sidecar";
 /// Variables that give an agent a key.
@@ -114,7 +114,7 @@ impl ServiceSettings {
         }
         if let Some(number) = rejected_at {
             let problem =
-                Problem::failed(PROBLEM_COMPONENT, format!("systemd ignores all of {path}"))
+                Problem::failed(PROBLEM_CATEGORY, format!("systemd ignores all of {path}"))
                     .because(format!("line {number} is not UTF-8 text"))
                     .fix("save the file as UTF-8, and restart the service");
             return self.line_problems.insert(0, problem);
@@ -134,16 +134,14 @@ impl ServiceSettings {
             false => unknown_variable_warnings(&BTreeMap::from([(name.clone(), String::new())])),
         };
         if let Some(warning) = unknown.first() {
-            let problem = Problem::warning(PROBLEM_COMPONENT, format!("{place} has no effect"));
+            let problem = Problem::warning(PROBLEM_CATEGORY, format!("{place} has no effect"));
             return self.line_problems.push(problem.because(warning));
         }
         if is_setting(&name) && value.starts_with('$') {
-            let problem = Problem::warning(
-                PROBLEM_COMPONENT,
-                format!("{place}: {name} begins with `$`"),
-            )
-            .because("systemd does not expand variables or commands in this file")
-            .fix("write the value itself, and restart the service");
+            let problem =
+                Problem::warning(PROBLEM_CATEGORY, format!("{place}: {name} begins with `$`"))
+                    .because("systemd does not expand variables or commands in this file")
+                    .fix("write the value itself, and restart the service");
             self.line_problems.push(problem);
         }
         self.places.insert(name.clone(), place);
@@ -224,7 +222,7 @@ impl ServiceSettings {
                 ),
                 false => (format!("the service has no usable {name}"), "set it"),
             };
-            Problem::failed(PROBLEM_COMPONENT, what)
+            Problem::failed(PROBLEM_CATEGORY, what)
                 .because(format!("expected {expected}"))
                 .fix(format!("{remedy}, and restart the service"))
         });
@@ -402,7 +400,7 @@ impl IgnoredLine {
             IgnoreReason::NoText(first) => format!("line {first} is not UTF-8 text"),
         };
         let what = format!("{}: {variable} is ignored", format_location(path, *number));
-        let problem = Problem::failed(PROBLEM_COMPONENT, what).because(cause);
+        let problem = Problem::failed(PROBLEM_CATEGORY, what).because(cause);
         let script = match self.reason {
             IgnoreReason::InValue(_) | IgnoreReason::NoText(_) => {
                 return problem.fix("give it a line of its own, close open quotes, remove a backslash at the end of the line before, and restart the service");

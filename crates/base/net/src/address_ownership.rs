@@ -82,7 +82,7 @@ pub(crate) fn bridge_port_by_index(
 }
 
 #[cfg(not(target_os = "linux"))]
-fn port_at(_: u32, _: u32, _: impl AsFd) -> Option<BridgePort> {
+fn bridge_port_by_index(_: u32, _: u32, _: impl AsFd) -> Option<BridgePort> {
     None
 }
 

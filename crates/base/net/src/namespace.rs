@@ -86,6 +86,6 @@ pub fn run_in_namespace<T>(
 /// # Errors
 /// Always.
 #[cfg(not(target_os = "linux"))]
-pub fn inside<T>(_: u32, _: u64, _: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+pub fn run_in_namespace<T>(_: u32, _: u64, _: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     Err(io::ErrorKind::Unsupported.into())
 }

@@ -74,7 +74,7 @@ pub fn socket_inodes(process: u32) -> impl Iterator<Item = u64> {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub fn of(_protocol: Protocol, _address: SocketAddr) -> Option<PortOwner> {
+pub fn find_owner(_protocol: Protocol, _address: SocketAddr) -> Option<PortOwner> {
     None
 }
 

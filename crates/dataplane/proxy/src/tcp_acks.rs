@@ -48,7 +48,7 @@ pub(crate) async fn are_acks_overdue(stream: &TcpStream) -> bool {
         match read_acks(stream) {
             Ok(Some(seen)) if seen.retransmissions > 0 => return true,
             Ok(Some(seen)) if seen.in_flight > 0 => {
-                tokio::time::sleep(IN_FLIGHT_CHECK_INTERVAL).await
+                tokio::time::sleep(IN_FLIGHT_CHECK_INTERVAL).await;
             }
             _ => return false,
         }

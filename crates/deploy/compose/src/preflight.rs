@@ -19,7 +19,7 @@ use crate::{
     rules::{CheckCode, CopyMode, FailedCheck, HostFacts, data},
 };
 
-const PROBLEM_COMPONENT: &str = "compose";
+const PROBLEM_CATEGORY: &str = "compose";
 const NO_SUBJECTS: [&str; 0] = [];
 
 /// Runs all preflight checks. `containers` excludes those that are removed before any service
@@ -67,7 +67,7 @@ pub(crate) fn data_facts<'a>(
 fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
     let status = &plan.cluster.status;
     if status.encrypted == Some(false) {
-        let problem = Problem::failed(PROBLEM_COMPONENT, "the agent has no gossip key")
+        let problem = Problem::failed(PROBLEM_CATEGORY, "the agent has no gossip key")
             .because("sidecar needs that key to encrypt the traffic between hosts")
             .fix(
                 "run `sudo sidecar invite` on one host, and paste its output into `sudo sidecar \
@@ -81,7 +81,7 @@ fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
     (!status.ready).then(|| {
         let what =
             "the sidecar agent is still starting, and may not know the services on other hosts yet";
-        let problem = Problem::failed(PROBLEM_COMPONENT, what)
+        let problem = Problem::failed(PROBLEM_CATEGORY, what)
             .because(format!("it is waiting for: {}", status.awaited.join(", ")))
             .fix("try again in a few seconds");
         FailedCheck::new(CheckCode::AgentNotReady, NO_SUBJECTS, problem)
@@ -121,7 +121,7 @@ fn check_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
     }
     (!foreign.is_empty()).then(|| {
         let problem = Problem::failed(
-            PROBLEM_COMPONENT,
+            PROBLEM_CATEGORY,
             format!(
                 "another project named {} runs on {}",
                 project.name,
@@ -157,7 +157,7 @@ fn check_project_visible(plan: &Plan<'_>) -> Option<FailedCheck> {
         "`sidecar connect` sees no service of the project {} in the cluster",
         project.name
     );
-    let problem = Problem::failed(PROBLEM_COMPONENT, what);
+    let problem = Problem::failed(PROBLEM_CATEGORY, what);
     let problem = match BTreeSet::from_iter(parts.map(|part| &part.name)) {
         seen if seen.is_empty() => problem
             .because("no host runs the project, or your invitation does not include it")
@@ -210,7 +210,7 @@ fn check_colocation(plan: &Plan<'_>) -> Vec<FailedCheck> {
             )
         };
         let what = format!("{one} and {other} share {thing}, but would run on different hosts");
-        let problem = Problem::failed(PROBLEM_COMPONENT, what)
+        let problem = Problem::failed(PROBLEM_CATEGORY, what)
             .fix(format!("run them on the same host{other_way}"));
         FailedCheck::new(
             CheckCode::Separation,

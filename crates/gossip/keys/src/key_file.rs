@@ -20,7 +20,7 @@ use sys::files::secret_file;
 use super::token::JoinToken;
 
 /// Component name under which problems are reported.
-const PROBLEM_COMPONENT: &str = "keys";
+const PROBLEM_CATEGORY: &str = "keys";
 /// Suggested fix for an unusable key file. It offers no command, because generating a new key would
 /// cut the host off.
 const COPY_FILE_FIX: &str = "copy the file from another host of the cluster; for a new cluster, `sidecar keygen` makes a key";
@@ -86,7 +86,7 @@ pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
 }
 
 fn unusable_file_problem(path: &Path, what: String, cause: impl ToString) -> Problem {
-    let problem = Problem::failed(PROBLEM_COMPONENT, what).about(path.display());
+    let problem = Problem::failed(PROBLEM_CATEGORY, what).about(path.display());
     problem.because(cause).fix(COPY_FILE_FIX)
 }
 

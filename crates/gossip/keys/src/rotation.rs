@@ -278,7 +278,7 @@ pub async fn change_keys(
         }
         match next {
             Some(next) if !run.has_blocker(&report.problems) => {
-                run.replace_document(document, next).await
+                run.replace_document(document, next).await;
             }
             Some(_) if run.wait_for_failure_detection(&report.problems).await => {}
             _ => return Ok(report),

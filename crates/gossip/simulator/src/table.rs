@@ -69,7 +69,7 @@ impl Table {
         ] {
             match quantiles.map(|ms| [ms.p50, ms.p90, ms.p99, ms.p99_9, ms.max]) {
                 Some(values) => {
-                    self.write_row(Style::Plain, name, &values.map(units::format_millis))
+                    self.write_row(Style::Plain, name, &values.map(units::format_millis));
                 }
                 None => self.write_row(Style::Plain, name, &[MISSING_VALUE_TEXT; 5]),
             }

@@ -45,7 +45,7 @@ impl EndpointPreferences {
             .any(|balancing| balancing.selects_by_hash());
         match policy.filter(|_| !is_hashed) {
             Some(policy) => {
-                after_return = self.prefer_nearby_endpoints(key, policy, route, snapshot, now)
+                after_return = self.prefer_nearby_endpoints(key, policy, route, snapshot, now);
             }
             None => self.forget_route(&key),
         }

@@ -68,7 +68,7 @@ fn record_cpu_profile(proxy: Option<u32>, seconds: u64) -> Result<Vec<u8>, Strin
 }
 
 #[cfg(not(target_os = "linux"))]
-fn record(_proxy: Option<u32>, _seconds: u64) -> Result<Vec<u8>, String> {
+fn record_cpu_profile(_proxy: Option<u32>, _seconds: u64) -> Result<Vec<u8>, String> {
     Err("the profiler is only available on Linux".to_owned())
 }
 

@@ -159,7 +159,11 @@ impl Member {
     }
 
     #[cfg(not(target_os = "linux"))]
-    async fn lend(&self, _service: &str, _port: PortKey) -> Result<SocketAddr, Error> {
+    async fn share_socket_with_proxy(
+        &self,
+        _service: &str,
+        _port: PortKey,
+    ) -> Result<SocketAddr, Error> {
         Err(Error::msg(
             "Compose projects are reachable only from cluster members that run Linux",
         ))

@@ -14,7 +14,7 @@ use std::{
 
 use config::{
     AgentFlags, Config, ConfigError,
-    service::{PROBLEM_COMPONENT, RESTART_COMMAND, ServiceSettings},
+    service::{PROBLEM_CATEGORY, RESTART_COMMAND, ServiceSettings},
 };
 use net::api_beacon;
 use problem::{Finding, Problem};
@@ -121,7 +121,7 @@ impl PackagedService {
         problems.extend(self.restart.clone().filter(|_| errors.is_empty()));
         if problems.is_empty() {
             return vec![Finding::ok(
-                PROBLEM_COMPONENT,
+                PROBLEM_CATEGORY,
                 format!("the service has valid settings in {SETTINGS_FILE}"),
             )];
         }
@@ -157,7 +157,7 @@ impl PackagedService {
             .as_ref()
             .map_or(true, ServiceSettings::has_lines);
         let text = format!("{SETTINGS_FILE} applies only to sidecar.service, not to {whose}");
-        has_lines.then(|| Finding::ok(PROBLEM_COMPONENT, text))
+        has_lines.then(|| Finding::ok(PROBLEM_CATEGORY, text))
     }
 }
 
@@ -172,7 +172,7 @@ fn read_service_settings(unit: &Unit) -> Result<ServiceSettings, Problem> {
             Err(error) => {
                 let what =
                     format!("cannot read {path}, so the settings of the service are not checked");
-                return Err(Problem::warning(PROBLEM_COMPONENT, what).because(error));
+                return Err(Problem::warning(PROBLEM_CATEGORY, what).because(error));
             }
         }
     }
@@ -202,7 +202,7 @@ fn restart_warning(unit: &Unit, settings: Option<&ServiceSettings>) -> Option<Pr
         None => return None,
     };
     let problem = Problem::warning(
-        PROBLEM_COMPONENT,
+        PROBLEM_CATEGORY,
         "sidecar.service was not restarted after its settings changed",
     );
     Some(problem.because(cause).run(RESTART_COMMAND))

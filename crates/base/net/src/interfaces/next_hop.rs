@@ -19,7 +19,7 @@ pub fn next_hop_to(destination: SocketAddr) -> io::Result<NextHop> {
 /// # Errors
 /// None on this system.
 #[cfg(not(target_os = "linux"))]
-pub fn way_to(destination: SocketAddr) -> io::Result<NextHop> {
+pub fn next_hop_to(destination: SocketAddr) -> io::Result<NextHop> {
     let ip = destination.ip().to_canonical();
     match super::source_towards(ip) == Some(ip) {
         true => Ok(NextHop::Own),

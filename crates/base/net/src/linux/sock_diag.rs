@@ -172,7 +172,7 @@ pub fn listening_sockets(protocol: Protocol) -> Result<BTreeMap<SocketAddr, u64>
     };
     let mut inodes = BTreeMap::new();
     list_sockets(selection, &[], |socket| {
-        inodes.extend(read_address_and_inode(socket))
+        inodes.extend(read_address_and_inode(socket));
     })?;
     Ok(inodes)
 }

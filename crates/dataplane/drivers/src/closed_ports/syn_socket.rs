@@ -54,7 +54,7 @@ impl SynSocket {
     }
 
     #[cfg(not(target_os = "linux"))]
-    pub(super) fn select(&self, _: IpAddr, _: &[u16]) -> io::Result<()> {
+    pub(super) fn watch_ports(&self, _: IpAddr, _: &[u16]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 

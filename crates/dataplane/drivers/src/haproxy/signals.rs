@@ -126,15 +126,15 @@ mod system {
 mod system {
     use super::{Pid, Worker, io};
 
-    pub(super) fn is_root_without_kill() -> bool {
+    pub(super) fn is_root_without_cap_kill() -> bool {
         false
     }
 
-    pub(super) fn workers(_: &[Pid]) -> Vec<Worker> {
+    pub(super) fn non_root_workers(_: &[Pid]) -> Vec<Worker> {
         Vec::new()
     }
 
-    pub(super) fn finish_as_its_user(_: &Worker) -> io::Result<()> {
+    pub(super) fn soft_stop_as_worker_user(_: &Worker) -> io::Result<()> {
         Ok(())
     }
 }

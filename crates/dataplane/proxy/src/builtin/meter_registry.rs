@@ -220,7 +220,7 @@ impl SourceMeters {
         };
         match entry.open_connections() {
             0 if self.ended.len() < REPLACED_CLOSED_METERS_MAX => {
-                self.ended.push(entry.take_calls())
+                self.ended.push(entry.take_calls());
             }
             1.. if self.lingering.len() < REPLACED_OPEN_METERS_MAX => self.lingering.push(entry),
             _ => drop(self.current.insert(key, entry)),

@@ -13,7 +13,7 @@ use std::{
 use routes::{PortKey, Routes};
 use tokio::net::TcpListener;
 
-use super::{StandInsStatus, proxy_state::Shared, served_port::ServedPort};
+use super::{StandInsStatus, proxy_state::ProxyState, served_port::ServedPort};
 
 #[derive(Debug)]
 pub(super) struct StandIns;

@@ -19,7 +19,7 @@ use crate::{
     rules::{CheckCode, FailedCheck, FixWording},
 };
 
-const PROBLEM_COMPONENT: &str = "compose";
+const PROBLEM_CATEGORY: &str = "compose";
 
 pub(crate) fn hazard_to_check(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> FailedCheck {
     let mut check = match hazard {
@@ -108,7 +108,7 @@ fn former_home_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
         .map(|home| (&*home.host, home.reason.explanation()))
         .unwrap_or_default();
     let problem = Problem::failed(
-        PROBLEM_COMPONENT,
+        PROBLEM_CATEGORY,
         format!(
             "{} now has its data on {host} ({why})",
             plan.project.qualified_name(name)
@@ -158,7 +158,7 @@ fn second_copy_error(
             rename_note(name, &from.service.service)
         )
     };
-    let problem = Problem::failed(PROBLEM_COMPONENT, what).because(format!(
+    let problem = Problem::failed(PROBLEM_CATEGORY, what).because(format!(
         "{name} keeps data in {source}, so a second instance on {own} would have different data"
     ));
     let (remove, hint) = (advice.how_to_remove(name, own), cache_hint(plan, name));
@@ -218,7 +218,7 @@ fn missing_copy_error(
         "{name} {has} data on {host}{}",
         rename_note(name, &from.service.service)
     );
-    let problem = Problem::failed(PROBLEM_COMPONENT, what)
+    let problem = Problem::failed(PROBLEM_CATEGORY, what)
         .because(format!("on {own}, {source} {}", describe_defect(gap)))
         .fix(remedy);
     FailedCheck::new(code, [name, &host], problem)
@@ -250,7 +250,7 @@ fn relocation_error(
         "{name} would leave its data behind in {source} on {own}{}",
         rename_note(name, service)
     );
-    let problem = Problem::failed(PROBLEM_COMPONENT, what);
+    let problem = Problem::failed(PROBLEM_CATEGORY, what);
     let problem = if is_detached_volume(plan, from) && gap == CopyDefect::Empty {
         explain_detached_volume(plan, problem, from, to.as_ref())
     } else if let Some(to) = &to {
@@ -331,7 +331,7 @@ fn redirection_error(plan: &Plan<'_>, name: &str, title: &str, path: &str) -> Fa
         "{name} would no longer find its data on {}",
         plan.cluster.hostname
     );
-    let problem = Problem::failed(PROBLEM_COMPONENT, what)
+    let problem = Problem::failed(PROBLEM_CATEGORY, what)
         .because(format!(
             "the data is in {path}, but {title} now points to a different path"
         ))
@@ -350,7 +350,7 @@ fn departure_error(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
         cache_hint(plan, name),
     );
     let problem = Problem::failed(
-        PROBLEM_COMPONENT,
+        PROBLEM_CATEGORY,
         format!("{name} has data on {own}, but would no longer run on that host"),
     );
     let cause = format!("clients would lose access to the data in {source}");
@@ -391,7 +391,7 @@ fn second_writer_error(
 ) -> FailedCheck {
     let word = shell_quote(container);
     let what = format!("{name} would share {source} with the container {container}");
-    let problem = Problem::failed(PROBLEM_COMPONENT, what)
+    let problem = Problem::failed(PROBLEM_CATEGORY, what)
         .because(format!(
             "{container} is not in the Compose file but is still running, and two writers could \
              corrupt the data in {path}"
@@ -411,7 +411,7 @@ fn lost_home_error(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> FailedC
         "{} had its data on {own}, but that data is gone",
         plan.project.qualified_name(name)
     );
-    let problem = Problem::failed(PROBLEM_COMPONENT, what)
+    let problem = Problem::failed(PROBLEM_CATEGORY, what)
         .because(format!(
             "{} {}",
             mount.display_name_with_path(),

@@ -84,7 +84,7 @@ impl From<Problem> for Conflict {
     }
 }
 
-const PROBLEM_COMPONENT: &str = "files";
+const PROBLEM_CATEGORY: &str = "files";
 
 impl FileFacts<'_> {
     /// Decides what to do with the file. If there is a conflict, the verdict applies only once that
@@ -139,7 +139,7 @@ impl FileFacts<'_> {
         let path = self.path;
         if self.new.is_some() {
             return (self.database_use == DatabaseUse::Written).then(|| {
-                Problem::failed(PROBLEM_COMPONENT, format!("{path} would be replaced"))
+                Problem::failed(PROBLEM_CATEGORY, format!("{path} would be replaced"))
                     .because("it is a SQLite database with recent writes on the host")
                     .fix("to keep the host's version, list it under `exclude` in sidecar.yaml")
             });
@@ -152,14 +152,14 @@ impl FileFacts<'_> {
             return None;
         };
         let what = format!("{path} is no longer uploaded, but stays on the host");
-        Some(Problem::warning(PROBLEM_COMPONENT, what).because(cause).fix(
+        Some(Problem::warning(PROBLEM_CATEGORY, what).because(cause).fix(
             "if it is data, list it under `exclude` in sidecar.yaml; otherwise delete it on the host",
         ))
     }
 
     fn kept_as_data_warning(&self, service: &str) -> Problem {
         Problem::warning(
-            PROBLEM_COMPONENT,
+            PROBLEM_CATEGORY,
             format!(
                 "{} on the host differs from your copy, and is kept because {service} may have \
                  written to it",
@@ -201,19 +201,16 @@ impl FileFacts<'_> {
             mount.is_used_here && wanted != self.found && !is_placeholder(Path::new(path));
         let service = mount.service;
         if !new.is_declared {
-            let problem = Problem::failed(
-                PROBLEM_COMPONENT,
-                format!("{directory} is not uploaded"),
-            )
-            .because(format!(
-                "{service} mounts it read-write, and without Git, sidecar cannot tell whether \
+            let problem = Problem::failed(PROBLEM_CATEGORY, format!("{directory} is not uploaded"))
+                .because(format!(
+                    "{service} mounts it read-write, and without Git, sidecar cannot tell whether \
                      it holds code or data"
-            ))
-            .fix(format!(
-                "if it is data, list it under `exclude` in sidecar.yaml; if it is code or \
+                ))
+                .fix(format!(
+                    "if it is data, list it under `exclude` in sidecar.yaml; if it is code or \
                      configuration, list it under `include`, and mount it with :ro or set \
                      `{service}: {{data: false}}` under `services`"
-            ));
+                ));
             // Data always differs between machines. But if no container wrote to the file, it
             // differs because the user edited it.
             let is_edited =
@@ -232,7 +229,7 @@ impl FileFacts<'_> {
             return Some((FileAction::Keep, None));
         }
         let what = format!("{path} would be uploaded into a data directory");
-        let problem = Problem::failed(PROBLEM_COMPONENT, what)
+        let problem = Problem::failed(PROBLEM_CATEGORY, what)
             .because(format!(
                 "{service} mounts ./{directory} read-write, and {} on the host did not come from \
                  your checkout",
@@ -255,7 +252,7 @@ impl FileFacts<'_> {
             } else {
                 "deleted"
             };
-            let problem = Problem::failed(PROBLEM_COMPONENT, format!("{path} would be {verb}"))
+            let problem = Problem::failed(PROBLEM_CATEGORY, format!("{path} would be {verb}"))
                 .because(
                     "the host's version is not in Git and was not uploaded by sidecar, so it \
                      would be lost",
@@ -284,7 +281,7 @@ impl FileFacts<'_> {
             return None;
         }
         let problem = Problem::failed(
-            PROBLEM_COMPONENT,
+            PROBLEM_CATEGORY,
             format!("your {path} differs from the one that was uploaded from {sender}"),
         )
         .fix(

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{advice::FixWording, check::FailedCheck};
 
-const PROBLEM_COMPONENT: &str = "data";
+const PROBLEM_CATEGORY: &str = "data";
 
 /// What one host knows of the data of a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -137,7 +137,7 @@ pub fn image_data_path_error(
         false => format!("its data is in {old}, but its new container would have {variable}={new}"),
     };
     let problem = Problem::failed(
-        PROBLEM_COMPONENT,
+        PROBLEM_CATEGORY,
         format!("{service} would start without its data"),
     )
     .because(cause)
@@ -161,7 +161,7 @@ fn check_home_in_run(
         return None;
     }
     let problem = Problem::failed(
-        PROBLEM_COMPONENT,
+        PROBLEM_CATEGORY,
         format!(
             "{name} has its data on {home}, and would start on {} without it",
             target.display_name

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::messages::{Access, DataMount, HostFiles, MountInput};
 
-const PROBLEM_COMPONENT: &str = "files";
+const PROBLEM_CATEGORY: &str = "files";
 
 /// A copy between hosts for which no service has to stop. Hosts are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -158,7 +158,7 @@ fn running_reader_warning(host: &Host, input: &MountInput) -> Option<Problem> {
             host.destination,
             input.display_name()
         );
-        Problem::warning(PROBLEM_COMPONENT, what).fix(format!(
+        Problem::warning(PROBLEM_CATEGORY, what).fix(format!(
             "after the move, deploy again with --recreate {name}"
         ))
     })
@@ -173,7 +173,7 @@ fn left_behind_warning(hosts: &[Host], planned: &Move, input: &MountInput) -> Op
     let [from, to] = [planned.from, planned.to].map(|host| &hosts[host].destination);
     let writers = planned.services.join(", ");
     let problem = Problem::warning(
-        PROBLEM_COMPONENT,
+        PROBLEM_CATEGORY,
         format!(
             "{name} keeps reading the old copy of {} on {from}",
             input.display_name()
@@ -291,7 +291,7 @@ impl InputPair<'_> {
             None => (format!("only {from} has it"), copy),
         };
         let fix = format!("{fix}; if {name} does not need it on {to}, use --force");
-        Problem::failed(PROBLEM_COMPONENT, what)
+        Problem::failed(PROBLEM_CATEGORY, what)
             .because(cause)
             .fix(fix)
     }
@@ -306,7 +306,7 @@ impl InputPair<'_> {
             Some(writer) => same_host_advice(name, writer),
             None => format!("copy them from {from}"),
         };
-        Problem::warning(PROBLEM_COMPONENT, what)
+        Problem::warning(PROBLEM_CATEGORY, what)
             .fix(format!("if {name} needs the same files, {fix}"))
     }
 
@@ -362,7 +362,7 @@ pub(crate) fn check_copies(
         })?;
         let needed = *bytes + earlier().map(|other| other.bytes).sum::<u64>();
         let error = Problem::failed(
-            PROBLEM_COMPONENT,
+            PROBLEM_CATEGORY,
             format!("cannot copy {} to {}", source.source, hosts[to].destination),
         );
         if existing.has_data {

@@ -7,7 +7,7 @@ use sys::text::format_list_up_to;
 use super::facts::Host;
 use crate::project::ComposeReferences;
 
-const PROBLEM_COMPONENT: &str = "variables";
+const PROBLEM_CATEGORY: &str = "variables";
 
 pub(crate) fn check(
     hosts: &[Host],
@@ -26,7 +26,7 @@ pub(crate) fn check(
                      deploy"
                 );
                 Some(
-                    Problem::warning(PROBLEM_COMPONENT, what)
+                    Problem::warning(PROBLEM_CATEGORY, what)
                         .fix("set it, or remove it from `environment` in sidecar.yaml"),
                 )
             }
@@ -38,7 +38,7 @@ pub(crate) fn check(
             {
                 let what = format!("{name} is empty in this shell, and is deployed empty");
                 Some(
-                    Problem::warning(PROBLEM_COMPONENT, what)
+                    Problem::warning(PROBLEM_CATEGORY, what)
                         .fix("if that is a mistake, set it and run the command again"),
                 )
             }
@@ -93,7 +93,7 @@ fn stored_value_mismatch(name: &str, holder: &Host, hosts: &[Host]) -> Option<Pr
         other.destination, holder.destination
     );
     Some(
-        Problem::failed(PROBLEM_COMPONENT, what)
+        Problem::failed(PROBLEM_CATEGORY, what)
             .fix(format!("export {name}, and run the command again")),
     )
 }
@@ -108,7 +108,7 @@ fn unknown_path_warning(name: &str, references: &ComposeReferences) -> Option<Pr
     references
         .path_variables
         .contains(name)
-        .then(|| Problem::warning(PROBLEM_COMPONENT, what).fix(format!("set {name} for each run")))
+        .then(|| Problem::warning(PROBLEM_CATEGORY, what).fix(format!("set {name} for each run")))
 }
 
 /// Relays Compose's warnings about unset variables. In an env file, the "variable" may be the part
@@ -149,7 +149,7 @@ fn unset_warnings(
             ),
         };
         let warning = Problem::warning(
-            PROBLEM_COMPONENT,
+            PROBLEM_CATEGORY,
             format!("{subject} not set, so Compose uses an empty string"),
         );
         warnings.push(warning.fix(
@@ -158,7 +158,7 @@ fn unset_warnings(
     }
     if !fragments.is_empty() {
         let warning = Problem::warning(
-            PROBLEM_COMPONENT,
+            PROBLEM_CATEGORY,
             "an env file refers to a variable that is not set",
         );
         warnings.push(warning.fix("if a value contains a literal $, put it in single quotes"));

@@ -21,7 +21,7 @@ use crate::{
     transport::Session,
 };
 
-const PROBLEM_COMPONENT: &str = "files";
+const PROBLEM_CATEGORY: &str = "files";
 const OUTSIDE_PROJECT_ADVICE: &str = "files outside the directory of sidecar.yaml are never uploaded; move them into the project, \
      or use an absolute path if they belong to the host";
 
@@ -133,7 +133,7 @@ impl MountComparison<'_> {
             .filter(|_| title.starts_with('~') && (is_empty || input.access != Access::Data))
         {
             let problem = Problem::failed(
-                PROBLEM_COMPONENT,
+                PROBLEM_CATEGORY,
                 format!("{service} mounts {title}, which now means {source} instead of {previous}"),
             )
             .because("`~` is the SSH user's home directory, or root's whenever sidecar needs sudo")
@@ -148,14 +148,14 @@ impl MountComparison<'_> {
             let is_new_gap = input.is_missing || (is_empty && input.previous_source.is_some());
             let what = format!("{service} mounts {title}, which is missing or empty on the host");
             return (is_new_gap && !is_filled_by_service(host, input)).then(|| {
-                Problem::warning(PROBLEM_COMPONENT, what).fix(format!(
+                Problem::warning(PROBLEM_CATEGORY, what).fix(format!(
                     "if {service} needs files in it, create them on the host, and then restart \
                      {service}"
                 ))
             });
         }
         let problem = Problem::failed(
-            PROBLEM_COMPONENT,
+            PROBLEM_CATEGORY,
             format!("{service} mounts {title}, which is not uploaded"),
         );
         if input.project_path.is_some() {
@@ -269,7 +269,7 @@ fn difference_warning(files: &[String], fix: &str) -> Option<Problem> {
         "these files are not uploaded, and differ or are missing on the host: {}",
         format_list(files)
     );
-    (!files.is_empty()).then(|| Problem::warning(PROBLEM_COMPONENT, what).fix(fix))
+    (!files.is_empty()).then(|| Problem::warning(PROBLEM_CATEGORY, what).fix(fix))
 }
 
 /// Returns the display names of those `files` that differ between `local` and the host's `remote`
@@ -338,7 +338,7 @@ pub(super) fn build_warnings(
         let what = format!("the build context of {name} lacks {unsent}, which Git does not track");
         warnings.extend(
             (!unsent.is_empty())
-                .then(|| Problem::warning(PROBLEM_COMPONENT, what).fix(UNSENT_BUILD_FILE_ADVICE)),
+                .then(|| Problem::warning(PROBLEM_CATEGORY, what).fix(UNSENT_BUILD_FILE_ADVICE)),
         );
     }
     warnings

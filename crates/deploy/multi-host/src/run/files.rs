@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-const PROBLEM_COMPONENT: &str = "files";
+const PROBLEM_CATEGORY: &str = "files";
 
 /// Maximum number of deleted files that are listed.
 const LISTED_DELETIONS_MAX: usize = 50;
@@ -78,7 +78,7 @@ fn upload_missing_files(
         format_size(total)
     );
     let is_shown = total >= PROGRESS_BYTES_MIN || lacking.len() >= PROGRESS_FILES_MIN;
-    let mut meter = ProgressMeter::new(reporter, &session.destination, PROBLEM_COMPONENT, total);
+    let mut meter = ProgressMeter::new(reporter, &session.destination, PROBLEM_CATEGORY, total);
     if is_shown {
         meter.print_status(&format!("uploading {summary}"));
     }
@@ -96,7 +96,7 @@ fn upload_missing_files(
         reporter.step_done(
             &session.destination,
             began,
-            &format!("{PROBLEM_COMPONENT}: upload {summary}"),
+            &format!("{PROBLEM_CATEGORY}: upload {summary}"),
         );
     }
     Ok(lacking)
@@ -123,7 +123,7 @@ pub(super) fn unresolved_conflicts(
             "{path} was deleted from your checkout, but stays in use on the host, which may have \
              the only copy"
         );
-        let problem = Problem::warning(PROBLEM_COMPONENT, what);
+        let problem = Problem::warning(PROBLEM_CATEGORY, what);
         errors.push(problem.fix("to stop using it, deploy an empty file with that name"));
     }
     errors
@@ -146,7 +146,7 @@ pub(super) fn incomplete_submodules(
             || hosts.iter().all(|host| host.received.contains(gap))
     };
     let problem = Problem::failed(
-        PROBLEM_COMPONENT,
+        PROBLEM_CATEGORY,
         format!("the content of {} cannot be uploaded", format_list(&gaps)),
     )
     .because("a submodule is incomplete, or an embedded repository is no submodule")

@@ -163,7 +163,7 @@ impl State {
             Request::RequireRoot => privileges::require_sudo("to join the hosts into a cluster")?,
             Request::Invite => return to_frame(commands::run_invite(&mut sudo_self_command()?)),
             Request::Join(line) => {
-                commands::run_join(&mut sudo_self_command()?, &line, machine.console)?
+                commands::run_join(&mut sudo_self_command()?, &line, machine.console)?;
             }
             Request::Begin { revision, hosts } => deployment?.begin(machine, revision, hosts).await,
             Request::Release(request) => deployment?.run_stage(machine, request, inbox).await?,
@@ -255,7 +255,7 @@ impl State {
             }
             Request::FinishTeardown => down?.finish(machine).await?,
             Request::Logs(flags, names) => {
-                commands::run_compose_logs(project, &flags, &names, inbox).await?
+                commands::run_compose_logs(project, &flags, &names, inbox).await?;
             }
             Request::FollowLogs(selection) => {
                 let followers = match &mut self.followers {

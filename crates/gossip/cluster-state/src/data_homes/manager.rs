@@ -199,7 +199,7 @@ impl HomeManager {
                 Action::Store => {
                     let is_stored = self.store_table().await;
                     self.step_and_publish(|table, seen| {
-                        exchange.handle_stored(is_stored, table, seen)
+                        exchange.handle_stored(is_stored, table, seen);
                     });
                 }
                 Action::Finish(result) => return result,
@@ -223,7 +223,7 @@ impl HomeManager {
             {
                 let unconfirmed = self.run_exchange(exchange).await.unwrap_or_default();
                 self.step_and_publish(|table, seen| {
-                    agreement.handle_exchanged(&unconfirmed, table, seen)
+                    agreement.handle_exchanged(&unconfirmed, table, seen);
                 });
                 self.host_tx
                     .send_if_modified(|host| std::mem::take(&mut host.awaits_homes));

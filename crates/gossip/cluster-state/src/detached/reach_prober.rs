@@ -67,7 +67,7 @@ impl ReachProber {
             while let Some(action) = decision.poll() {
                 match action {
                     Action::Ask(peer, purpose) => {
-                        requests.push(Box::pin(self.request_test(peer, purpose)))
+                        requests.push(Box::pin(self.request_test(peer, purpose)));
                     }
                     Action::Follow(members) => drop(self.unreaching_tx.send_replace(members)),
                     Action::Change(attachment) => self.apply_attachment(attachment).await,

@@ -66,7 +66,7 @@ impl LockHolder {
                         (grantor, question, answer)
                     }),
                     Action::Report(lock, problems) => {
-                        report_lock_problems(&mut reporters, lock, problems)
+                        report_lock_problems(&mut reporters, lock, problems);
                     }
                     Action::ReportOverlaps(problems) => overlaps.set(problems),
                 }

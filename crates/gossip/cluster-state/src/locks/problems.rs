@@ -8,7 +8,7 @@ use sys::text::format_list_up_to;
 
 use super::{grantor::LOCKS_FILE, grantor_selection::LockSupport};
 
-const PROBLEM_COMPONENT: &str = "compose";
+const PROBLEM_CATEGORY: &str = "compose";
 /// Maximum number of hosts named in one message.
 const NAMED_HOSTS_MAX: usize = 4;
 /// Name prefix of deploy locks. It cannot clash with a job, as job names contain no spaces.
@@ -42,7 +42,7 @@ fn display_name(lock: &str) -> String {
 
 pub(super) fn lock_unavailable_problem(job: &str, cause: String) -> Problem {
     Problem::warning(
-        PROBLEM_COMPONENT,
+        PROBLEM_CATEGORY,
         format!("{} cannot get its lock", display_name(job)),
     )
     .about(job)
@@ -61,7 +61,7 @@ pub(super) fn waiting_problem(
                                  responds, so the lock is not released";
     let (title, work) = (display_name(job), work_kind(job));
     let problem =
-        Problem::warning(PROBLEM_COMPONENT, format!("{title} waits for {holder}")).about(job);
+        Problem::warning(PROBLEM_CATEGORY, format!("{title} waits for {holder}")).about(job);
     match catalog.departed.get(holder) {
         Some(host) if host.is_dead() => problem
             .because(HOLDER_AGENT_DOWN_TEXT)
@@ -95,7 +95,7 @@ pub(super) fn concurrent_run_problem(job: &str, holder: &str) -> Problem {
         }
     };
     Problem::failed(
-        PROBLEM_COMPONENT,
+        PROBLEM_CATEGORY,
         format!(
             "{} is running on this host while {holder} holds its lock",
             display_name(job)
@@ -122,7 +122,7 @@ pub(super) fn overlap_warning(
     });
     let mut hosts = BTreeSet::from_iter(others.map(|instance| instance.hostname.clone()));
     let problem = Problem::warning(
-        PROBLEM_COMPONENT,
+        PROBLEM_CATEGORY,
         format!("job {job} may run on two hosts at once"),
     )
     .about(job);

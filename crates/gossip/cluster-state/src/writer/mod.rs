@@ -304,7 +304,7 @@ impl CatalogWriter {
                 self.core.merge_departed(hosts, now);
             }
             Input::WriterCommand(WriterCommand::EndSilence(name)) => {
-                self.core.end_grace_period(&name)
+                self.core.end_grace_period(&name);
             }
             Input::WriterCommand(WriterCommand::ClusterChanged) => self.core.cluster_changed(),
             Input::WriterCommand(WriterCommand::Fetched(state, attachment, is_same_tx)) => {

@@ -239,7 +239,7 @@ impl EventLog {
             match next {
                 Ok(change) => self.append_change(&change, SystemTime::now().into()),
                 Err(Lagged(lost)) => self.journals_tx.send_modify(|journals| {
-                    journals[CHANGES_TOPIC_INDEX].record_lost_entries(lost)
+                    journals[CHANGES_TOPIC_INDEX].record_lost_entries(lost);
                 }),
             }
         }

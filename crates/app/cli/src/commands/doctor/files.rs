@@ -3,7 +3,7 @@
 
 use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
-use config::{Config, service::PROBLEM_COMPONENT};
+use config::{Config, service::PROBLEM_CATEGORY};
 use keys::key_file::{self, GossipKeys};
 use problem::{Finding, Problem, shell_quote};
 
@@ -36,7 +36,7 @@ async fn check_key_file(path: &Path, is_running: bool) -> Result<Finding, Proble
 /// Warns if the settings file, which may hold the join line, is more permissive than the packaged
 /// mode 600.
 fn check_settings_file_mode(path: &Path) -> Option<Problem> {
-    permissive_mode_warning(PROBLEM_COMPONENT, path, !0o600).map(Problem::into_warning)
+    permissive_mode_warning(PROBLEM_CATEGORY, path, !0o600).map(Problem::into_warning)
 }
 
 /// Returns a problem if the file's mode has any of the bits in `permissions`.

@@ -25,7 +25,7 @@ pub(super) async fn check_host_resources(config: &Config) -> Vec<Finding> {
         #[cfg(target_os = "linux")]
         DataPlaneKind::Kernel => findings.push(check_bpf(config)),
         DataPlaneKind::Haproxy => {
-            findings.push(check_haproxy_installed(&config.haproxy.binary).await)
+            findings.push(check_haproxy_installed(&config.haproxy.binary).await);
         }
         _ => {}
     }

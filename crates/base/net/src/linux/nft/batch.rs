@@ -132,7 +132,7 @@ mod tests {
         let mut batch = Batch::new(7);
         assert!(batch.is_empty());
         batch.add(kind::NFT_MSG_NEWTABLE, NLM_F_CREATE, |table| {
-            table.put_string(1, "t")
+            table.put_string(1, "t");
         });
         batch.add(kind::NFT_MSG_DELTABLE, 0, |table| table.put_string(1, "t"));
         let (bytes, first, last) = batch.finish();

@@ -80,7 +80,7 @@ mod tests {
 
         let mut attributes = AttributeWriter::new(&mut message);
         attributes.put_nested(NFTA_CHAIN_HOOK, |hook| {
-            hook.put_u32(NFTA_HOOK_HOOKNUM, NF_INET_LOCAL_IN)
+            hook.put_u32(NFTA_HOOK_HOOKNUM, NF_INET_LOCAL_IN);
         });
         attributes.put_string(NFTA_CHAIN_TYPE, "filter");
         let chain = parse(&message).unwrap();

@@ -375,7 +375,7 @@ impl StandInSession {
                 });
             }
             (Message::Refused(reason), _) if reason == PORT_NOT_REQUESTED_REASON => {
-                self.failed.push(port)
+                self.failed.push(port);
             }
             (Message::Refused(reason), _) => {
                 self.failed.push(port);

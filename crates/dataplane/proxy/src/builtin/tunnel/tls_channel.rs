@@ -446,7 +446,7 @@ impl FrameReader {
                     self.is_acknowledgement_due = true;
                 }
                 length if length as usize <= FRAME_DATA_BYTES_MAX => {
-                    self.data_bytes = length as usize
+                    self.data_bytes = length as usize;
                 }
                 _ => {}
             }
