@@ -12,7 +12,8 @@ use tokio::net::TcpStream;
 
 /// Interval between checks of one connection.
 const ACK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time without an acknowledgement. Most interruptions of a network are over by then.
+/// A peer may count as lost after this time without an ACK. Most interruptions of a network are
+/// over by then.
 const TIME_WITHOUT_ACK_MAX: Duration = Duration::from_secs(10);
 /// Minimum number of unacknowledged retransmissions before a peer counts as lost.
 /// `TIME_WITHOUT_ACK_MAX` alone is not enough, since an idle connection gets no ACKs either. Six
@@ -76,7 +77,7 @@ fn read_acks(stream: &TcpStream) -> io::Result<Option<TcpAckState>> {
     Ok(seen)
 }
 
-/// Acknowledgements of one connection.
+/// The kernel's ACK and retransmission state of one TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct TcpAckState {
     /// Number of retransmissions without an acknowledgement, or of probes while the peer accepts no

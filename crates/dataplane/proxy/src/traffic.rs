@@ -22,9 +22,9 @@ pub struct Traffic {
 /// Traffic of one ServicePort. Values that a data plane does not report are `None`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct PortTraffic {
-    /// Time of the count.
+    /// Time at which the counters were read.
     pub at: Timestamp,
-    /// Requests; 0 in mode tcp.
+    /// Total number of requests; 0 in tcp mode.
     pub requests_total: u64,
     /// Open client connections.
     pub connections_open: Option<u64>,
@@ -41,16 +41,17 @@ pub struct PortTraffic {
 pub struct EndpointTraffic {
     /// Address of the endpoint.
     pub address: SocketAddr,
-    /// Address of the tunnel to it, if there is one. Containers of different hosts may have the same address.
+    /// Address of the tunnel to the endpoint, if there is one. Containers of different hosts may
+    /// have the same address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<SocketAddr>,
-    /// Requests; in mode tcp connections.
+    /// Total number of requests to the endpoint, or of connections in tcp mode.
     pub requests_total: u64,
-    /// Requests in flight; in mode tcp open connections.
+    /// Number of requests in flight, or of open connections in tcp mode.
     pub in_flight: Option<u64>,
-    /// Requests without a response; in mode tcp failed connections.
+    /// Number of requests without a response, or of failed connections in tcp mode.
     pub failed: Option<u64>,
-    /// Total time of its responses, in milliseconds.
+    /// Sum of the endpoint's response times, in milliseconds.
     pub sum_ms: Option<f64>,
     /// Whether the endpoint is ejected: selected last because it does not respond.
     pub avoided: bool,

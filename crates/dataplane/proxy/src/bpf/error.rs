@@ -178,8 +178,8 @@ impl KernelError {
     }
 }
 
-/// Limit of locked memory, if the kernel applies it to maps and the process has the capabilities to
-/// create them.
+/// Returns the limit of locked memory in KiB, if it can explain a failure to load: the kernel is
+/// older than 5.11, and the process has the capabilities to create BPF maps.
 pub fn memlock_limit_kib() -> Option<u64> {
     let effective = capabilities(None).ok()?.effective;
     let is_capable = effective.intersects(CapabilitySet::SYS_ADMIN | CapabilitySet::BPF)

@@ -47,9 +47,9 @@ struct AccessLine {
     protocol: String,
     method: String,
     path: String,
-    /// Absent when the client disconnected before the response.
+    /// HTTP status of the response; `None` if the client disconnected before it.
     status: Option<u16>,
-    /// Absent when the proxy itself responded.
+    /// Address of the endpoint that responded; `None` if the proxy itself responded.
     endpoint: Option<String>,
     attempts: u32,
     head_ms: Option<f64>,
@@ -104,7 +104,7 @@ impl AccessRecord {
         })
     }
 
-    /// Records the head of the response.
+    /// Records the status of the response, its endpoint, and the time until its head arrived.
     pub(super) fn record_response(
         &mut self,
         status: u16,
@@ -135,7 +135,7 @@ impl Drop for AccessRecord {
 }
 
 fn rounded_millis(duration: Duration) -> f64 {
-    // Three decimal places: microseconds.
+    // Round to three decimal places, that is, to microseconds.
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
@@ -205,7 +205,7 @@ fn run_writer(path: &Path, file: File, lines_rx: &Receiver<AccessLine>, dropped:
     }
 }
 
-/// File of an access log.
+/// Output of the access log, from which a partly written line can be removed.
 trait LogFile: Write {
     /// Removes the last `bytes` bytes from the file.
     ///

@@ -45,7 +45,7 @@ const HOST_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// of stand-ins (containers that represent a project's service on this host).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum InstanceAvailability {
-    /// The client fails immediately.
+    /// No instance is expected, so the client fails immediately.
     #[default]
     None,
     /// The service has a healthy instance, as far as this host knows.
@@ -59,7 +59,7 @@ pub(super) enum InstanceAvailability {
 pub(super) enum RetryableFailure<'a> {
     /// The host of this endpoint has not responded.
     SilentHost(&'a SelectedEndpoint),
-    /// No endpoint is left, or no time to try one.
+    /// All endpoints have been tried, or the connect deadline has passed.
     NoEndpoint,
 }
 
@@ -101,8 +101,8 @@ impl ClientWait {
         }
     }
 
-    /// Records a failure, which also affects other clients of the endpoint, and decides whether
-    /// this client waits.
+    /// Decides whether this client waits and retries after `failure`. An unresponsive host is also
+    /// recorded as an outage, which shortens the wait of the endpoint's other clients.
     pub(super) fn decide_retry(
         &mut self,
         failure: RetryableFailure<'_>,

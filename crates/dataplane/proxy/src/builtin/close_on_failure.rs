@@ -27,7 +27,8 @@ use crate::lock;
 /// failing requests when it first changes.
 const OLD_ADDRESS_REQUEST_GRACE: Duration = Duration::from_secs(15);
 
-/// Tells connections when to close.
+/// The signals that close open connections to a failed instance, to an instance's former address,
+/// or to a host that no longer has the service's data.
 #[derive(Debug, Default)]
 pub(super) struct CloseSignals {
     /// A close signal for each instance in [`Routes::retained_instances`], and for each data home
@@ -87,7 +88,7 @@ impl CloseSignals {
         self.signal_with_grace(upstream, Duration::ZERO).await;
     }
 
-    /// Completes when an HTTP request has to end.
+    /// Returns a future that completes when an HTTP request to `upstream` has to be aborted.
     pub(super) fn signal_for_request<'a>(&'a self, upstream: &'a Upstream) -> CloseSignal<'a> {
         self.signal_with_grace(upstream, OLD_ADDRESS_REQUEST_GRACE)
     }
@@ -109,7 +110,8 @@ impl CloseSignals {
         })))
     }
 
-    /// Completes when the instance with this token has left the address of `upstream`.
+    /// Completes when the instance identified by `token` no longer has the IP address of
+    /// `upstream`, but at the earliest `grace` after that endpoint has left the routes.
     async fn wait_for_address_change(&self, token: u64, upstream: &Upstream, grace: Duration) {
         // First wait until the endpoint has left the routes. The instance may have left the address
         // only for another of its ports, or may have returned to it.

@@ -7,7 +7,7 @@ use catalog::NetworkNamespace;
 
 use crate::lock;
 
-/// Namespaces by the address of their container.
+/// Network namespaces of containers, keyed by the container's IP address.
 #[derive(Debug)]
 pub(super) struct ContainerNamespaces(Mutex<BTreeMap<IpAddr, NetworkNamespace>>);
 
@@ -16,7 +16,7 @@ impl ContainerNamespaces {
         Self(Mutex::default())
     }
 
-    /// Applies the namespaces of new routes.
+    /// Replaces the stored namespaces with those of the newest routes.
     pub(super) fn update(&self, namespaces: &BTreeMap<IpAddr, NetworkNamespace>) {
         let mut current = lock(&self.0);
         if *current != *namespaces {

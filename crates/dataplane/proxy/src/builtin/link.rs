@@ -112,8 +112,8 @@ impl<'a> Socket<'a> {
         }
     }
 
-    /// Takes as many bytes as possible without waiting. Only [`Self::poll_flush`] ensures that they
-    /// are sent.
+    /// Writes as many bytes as possible without waiting. Only [`Self::poll_flush`] ensures that
+    /// they are sent.
     pub(super) fn try_write(self, bytes: &[u8]) -> io::Result<usize> {
         let written = match self {
             Self::Tcp(stream) => stream.try_write(bytes),

@@ -46,7 +46,7 @@ const ADDRESS_REUSE_GAP_MIN: Duration = Duration::from_millis(100);
 const REPLACED_OPEN_METERS_MAX: usize = 1024;
 const REPLACED_CLOSED_METERS_MAX: usize = 8192;
 
-/// Meters of one proxy. Clones share them.
+/// All call counters of one proxy, by source and by instance. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct CallMeterRegistry(Arc<MeterRegistryState>);
 
@@ -65,11 +65,11 @@ struct MeterRegistryState {
 
 #[derive(Debug, Default)]
 struct SourceMeters {
-    /// Keyed by the port's memory address, which the entry's `Weak` keeps from being reused, and by
-    /// client.
+    /// Meters in use, keyed by port and client. A port is identified by its memory address, which
+    /// the entry's `Weak` keeps from being reused.
     current: HashMap<(usize, CallerKey), SourceMeter>,
-    /// Replaced entries that still have open connections. `ended` holds the calls of those that
-    /// have none.
+    /// Meters that were replaced in `current`, but still have open connections. `ended` holds the
+    /// calls of those that have none.
     lingering: Vec<SourceMeter>,
     ended: Vec<SourceCallCounts>,
 }
@@ -83,7 +83,7 @@ enum CallerKey {
 
 #[derive(Debug)]
 struct SourceMeter {
-    /// Each connection holds a reference.
+    /// The source's counters. Each open connection holds a reference to them.
     meter: Arc<CallMeter>,
     client: CallerKey,
     port: Weak<ServedPort>,
@@ -130,7 +130,8 @@ impl CallMeterRegistry {
         Some(meter.clone())
     }
 
-    /// Includes the refusals of a stand-in in all readings, until the result is dropped.
+    /// Registers a stand-in's counter of refused connections. Samples include it until the returned
+    /// handle is dropped.
     #[cfg(target_os = "linux")]
     pub(super) fn register_refusal_counter(
         &self,
@@ -247,7 +248,8 @@ impl SourceMeter {
         matches!(self.client, CallerKey::Address(_)) && pause >= ADDRESS_REUSE_GAP_MIN
     }
 
-    /// Moves the entry's calls to `all`. Returns whether more may follow.
+    /// Moves the entry's calls to `all`. Returns whether it still has open connections, which may
+    /// add more.
     fn drain_calls_into(&mut self, all: &mut Vec<SourceCallCounts>) -> bool {
         let calls = self.take_calls();
         let is_open = calls.open > 0;

@@ -5,7 +5,8 @@ use std::io::{self, ErrorKind, Read as _};
 use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream};
 
-/// Reads once. A short read means that the socket is now empty, which saves another call.
+/// Reads once without blocking. A short read means that the socket is now empty, so its readiness
+/// is cleared, which saves a second system call.
 pub(super) fn try_read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     let socket = SockRef::from(from);
     let mut partial = None;
@@ -21,7 +22,7 @@ pub(super) fn try_read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize>
     partial.map_or(outcome, Ok)
 }
 
-/// Returns whether an operation has to wait for its socket.
+/// Returns whether a socket operation failed with `WouldBlock`.
 pub(super) fn is_blocked<T>(outcome: &io::Result<T>) -> bool {
     matches!(outcome, Err(error) if error.kind() == ErrorKind::WouldBlock)
 }

@@ -48,11 +48,12 @@ const IDLE_CLOSE_DELAY: Duration = Duration::from_millis(500);
 /// between.
 #[derive(Debug)]
 pub struct ListenerHandover {
-    /// Sockets that already listen on the bind address. Those that the first routes do not use are
-    /// then closed.
+    /// Listening sockets inherited from the previous plane. Those that the first routes do not use
+    /// are closed.
     pub inherited: Listeners,
-    /// Receives the sockets when the plane stops, unless this host leaves the cluster. The plane
-    /// then runs until its last connection closes, however long that takes.
+    /// Channel on which the plane passes its sockets to its successor when it stops, unless this
+    /// host leaves the cluster. The plane then runs until its last connection closes, however long
+    /// that takes.
     pub successor_tx: oneshot::Sender<Listeners>,
     /// Cancelled when the successor has opened its own sockets for the ports that are steered or
     /// redirected.
@@ -72,7 +73,7 @@ pub struct ListenerHandover {
 #[derive(Debug)]
 pub struct BuiltinPlane {
     shared: Arc<ProxyState>,
-    /// Routes in force.
+    /// The routes that were applied last.
     routes: Arc<Routes>,
     ports: PortTable,
     stand_ins: StandIns,
@@ -249,7 +250,7 @@ impl BuiltinPlane {
         self.shared.tunnels.close_idle();
     }
 
-    /// Publishes the status of all ports.
+    /// Publishes the plane's status, with fresh values for all ports that may have changed.
     fn publish_status(&self) {
         let published = self.status_tx.borrow().clone();
         let entries = self.ports.entries();

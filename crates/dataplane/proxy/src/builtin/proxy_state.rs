@@ -53,21 +53,22 @@ pub(super) struct ProxyState {
     pub(super) close_signals: CloseSignals,
     /// Set to force-close all established connections.
     pub(super) cut_off: CancelFlag,
-    /// Asks clients in http and ws mode to reconnect: another plane serves the ports.
+    /// Set when the proxy hands over its ports or stops. Clients in http and ws mode are then asked
+    /// to reconnect.
     pub(super) retiring: CancelFlag,
     /// Like `retiring`, and also closes connections that wait for their next request.
     pub(super) closing: CancelFlag,
     pub(super) access_log: Option<AccessLog>,
     /// IP address of this host in the cluster.
     pub(super) host: Mutex<Option<IpAddr>>,
-    /// Notifies of a change of the status that cannot wait for the next check.
+    /// Notified when the status should be published at once, before the next periodic check.
     pub(super) status_changed: Notify,
     pub(super) accept_failures: AtomicU64,
     /// Rate-limits the logging of accept failures, which affect every connection or none.
     pub(super) accept_failure: Mutex<RepeatedFailure>,
     /// Rate-limits the warning that clients have to wait for capacity.
     pub(super) crowding: Mutex<RepeatedFailure>,
-    /// Number of ports at which a client waits for the end of another connection.
+    /// Number of listeners and HTTP/2 requests that wait for a permit because the proxy is full.
     pub(super) crowded_ports: AtomicU64,
     /// Signals a descriptor shortage, upon which idle connections to endpoints are closed.
     pub(super) shortage: Notify,
@@ -135,7 +136,7 @@ impl ProxyState {
         self.retiring.is_cancelled() || port.is_closed() || self.has_waiting_clients()
     }
 
-    /// Returns whether clients wait for the end of other connections.
+    /// Returns whether any client waits for a permit because the proxy is full.
     pub(super) fn has_waiting_clients(&self) -> bool {
         self.crowded_ports.load(Relaxed) > 0
     }
@@ -155,7 +156,7 @@ impl ProxyState {
         tokio::time::sleep(DESCRIPTOR_SHORTAGE_BACKOFF).await;
     }
 
-    /// Logs the end of repeated problems.
+    /// Logs when accept failures or waits for capacity have stopped.
     pub(super) fn log_recovery(&self, now: Instant) {
         if let Some(failures) = lock(&self.accept_failure).take_if_resolved(now) {
             tracing::info!(failures, "connections are accepted again");

@@ -26,11 +26,11 @@ pub(super) const DEFAULT_KEEPALIVE_RESTORE_DELAY: Duration = Duration::from_secs
 /// If a retryable request has no response after this time, the proxy starts to monitor the
 /// endpoint's host: see [`enable_fast_host_loss_detection`].
 pub(super) const HOST_LOSS_DETECTION_DELAY: Duration = Duration::from_millis(300);
-/// Time without an acknowledgement from a watched host after which the request goes to another
-/// endpoint.
+/// `TCP_USER_TIMEOUT` while an endpoint's host is monitored: after this time without an ACK, the
+/// request goes to another endpoint.
 const HOST_LOSS_TCP_USER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The shortest keep-alive times of the kernel: a vanished host that has acknowledged a request is
-/// detected within 2 s.
+/// The shortest keep-alive times that the kernel allows: a vanished host that has acknowledged a
+/// request is detected within 2 s.
 const TCP_KEEPALIVE_FASTEST: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(1))
     .with_interval(Duration::from_secs(1));

@@ -37,7 +37,8 @@ impl TunnelTargets {
             .collect()
     }
 
-    /// Applies the targets of new routes.
+    /// Replaces the targets with those in `settings`, and retires the ones that are gone or
+    /// changed.
     pub(super) fn apply_settings(&self, settings: &routes::Tunnels) {
         let own = settings.targets.iter();
         let own = own.map(|(tag, target)| (*tag, (target.protocol, Destination::from(*target))));

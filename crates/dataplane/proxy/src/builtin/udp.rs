@@ -54,7 +54,7 @@ const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const SINGLE_DATAGRAM_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout of a session while the proxy is close to its client limit, or is stopping.
 pub(super) const NEAR_CAPACITY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between two checks of all sessions.
+/// Interval at which a port's relay removes the sessions that have ended.
 const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff after a socket error, so that a persistent error does not become a busy loop.
 const ERROR_BACKOFF: Duration = Duration::from_millis(100);
@@ -232,7 +232,7 @@ struct UdpRelay {
     socket: Arc<ServiceSocket>,
     sessions: HashMap<UdpClient, Arc<UdpSession>>,
     stop: CancellationToken,
-    /// Number of the latest batch of datagrams.
+    /// Sequence number of the latest batch: the datagrams that one system call has received.
     batch: u64,
 }
 
@@ -248,7 +248,7 @@ impl UdpRelay {
         });
     }
 
-    /// Passes on the datagrams that have arrived.
+    /// Receives one batch of datagrams from clients, and forwards them to their endpoints.
     fn receive(&mut self, memory: &mut [u8]) -> io::Result<()> {
         let mut buffers = memory.chunks_mut(RECEIVE_BUFFER_BYTES).map(IoSliceMut::new);
         let mut buffers: [IoSliceMut<'_>; BUFFERS_PER_SYSCALL] =
@@ -366,7 +366,7 @@ fn client_address_of(meta: &RecvMeta) -> ClientAddress {
     }
 }
 
-/// Datagrams between one client and one endpoint.
+/// UDP session: the flow of datagrams between one client and its current endpoint.
 #[derive(Debug)]
 struct UdpSession {
     client: UdpClient,
@@ -375,7 +375,7 @@ struct UdpSession {
     /// Whether that origin has passed the access check of a private route. Other routes do not
     /// check clients.
     is_admitted: bool,
-    /// `None` after the end of the session.
+    /// The session's current endpoint; `None` after the session has ended.
     target: Mutex<Option<SessionTarget>>,
     seat: SessionSlot,
     /// Whether the client has sent only one datagram.
@@ -386,9 +386,10 @@ struct UdpSession {
 #[derive(Debug)]
 struct SessionTarget {
     association: Arc<EndpointAssociation>,
-    /// Datagrams of the latest batch, and all that followed a refusal.
+    /// Datagrams to resend after a refusal: those of the latest batch and any that followed the
+    /// refusal, at most [`RESENT_DATAGRAMS_MAX`].
     latest: Vec<Vec<u8>>,
-    /// Number of the latest batch.
+    /// Sequence number of the batch in which the client's latest datagram was received.
     batch: u64,
 }
 
@@ -562,7 +563,8 @@ pub(super) fn take_error(socket: &UdpSocket) -> io::Result<()> {
     }
 }
 
-/// Passes one reply of an instance to `pass`. Fails if there is none.
+/// Reads one reply from an instance and calls `pass` with it. Fails with `WouldBlock` if there is
+/// none.
 pub(super) fn receive(socket: &UdpSocket, pass: impl FnOnce(&[u8])) -> io::Result<()> {
     REPLY_BUFFER.with_borrow_mut(|buffer| {
         socket
@@ -617,7 +619,8 @@ fn record_unreachable(
 struct ReplyRelay {
     guard: ConnectionGuard,
     session: Arc<UdpSession>,
-    /// Socket of the service. Sessions do not keep it open.
+    /// The ServicePort's socket, on which replies are sent. Weak, so that sessions do not keep it
+    /// open.
     socket: Weak<ServiceSocket>,
     shared: Arc<ProxyState>,
     /// Cancelled when the port's relay stops. The service socket may then close at any time.

@@ -15,12 +15,13 @@ const BUCKETS_PER_DOUBLING: f32 = 8.0;
 /// Number of buckets. The last one holds all times of 66 min or more.
 const BUCKET_COUNT: usize = 1 << u8::BITS;
 
-/// Counts by bucket, in the order of the buckets and without empty ones.
+/// Sparse latency histogram: pairs of bucket index and count, sorted by index, without empty
+/// buckets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(u8, u64)>")]
 pub struct Histogram(Vec<(u8, u64)>);
 
-/// Histogram that many tasks write.
+/// Latency histogram that many tasks can update concurrently.
 #[derive(Debug)]
 pub(crate) struct AtomicHistogram([AtomicU64; BUCKET_COUNT]);
 
@@ -54,7 +55,7 @@ impl Histogram {
         Some(Duration::from_secs_f64(middle.exp2() / 1e6))
     }
 
-    /// Allocated memory.
+    /// Returns the number of bytes allocated on the heap.
     pub fn heap_bytes(&self) -> usize {
         self.0.capacity() * size_of::<(u8, u64)>()
     }

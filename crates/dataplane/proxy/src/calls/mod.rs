@@ -38,7 +38,7 @@ pub struct SourceCallCounts {
     pub service: String,
     /// Origin of the calls.
     pub source: CallSource,
-    /// Kind of the calls.
+    /// Whether the calls are requests or connections.
     pub unit: Unit,
     /// Number of calls.
     pub total: u64,
@@ -92,7 +92,7 @@ impl InstanceName {
         }
     }
 
-    /// Returns the instance that has an address in a route.
+    /// Returns the instance of `route` whose endpoint is at `address`.
     pub fn at_address(route: &Route, address: SocketAddr) -> Option<Self> {
         let endpoint = route
             .instances()
@@ -174,7 +174,7 @@ pub fn counter_increase(count: u64, earlier: u64) -> u64 {
     count.checked_sub(earlier).unwrap_or(count)
 }
 
-/// Converter from counters that only grow to their increase between two readings.
+/// Turns cumulative counters into their increase since the previous reading.
 #[derive(Debug)]
 pub struct CounterDeltas<K>(Option<BTreeMap<K, u64>>);
 

@@ -42,7 +42,7 @@ pub struct ClientAcl {
 }
 
 impl ClientAcl {
-    /// Admits the `named` clients besides this host and its containers.
+    /// Creates an ACL that admits this host, its containers, and the `named` clients.
     pub fn new(named: &[AllowedClient]) -> Self {
         Self {
             named: named.to_vec(),

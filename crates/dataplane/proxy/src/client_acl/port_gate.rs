@@ -26,8 +26,8 @@ pub struct PortAccessState {
 }
 
 impl PortAccessState {
-    /// Applies a route's privacy, and calls `replace_endpoints` to install its endpoints. The gate
-    /// is private for as long as a private endpoint can be selected, so callers must check
+    /// Applies a route's privacy, and calls `replace_endpoints` to install its endpoints. The port
+    /// counts as private for as long as a private endpoint can be selected, so callers must check
     /// [`Self::is_private`] after selecting.
     pub fn apply_route(&self, is_private: bool, replace_endpoints: impl FnOnce()) {
         self.is_private.fetch_or(is_private, Release);
@@ -35,7 +35,7 @@ impl PortAccessState {
         self.is_private.store(is_private, Release);
     }
 
-    /// Returns whether clients have to be checked.
+    /// Returns whether the route is private, so that its clients have to pass access control.
     pub fn is_private(&self) -> bool {
         self.is_private.load(Acquire)
     }

@@ -28,7 +28,7 @@ pub struct ClientAddress {
 /// The interface and destination address at which a datagram reached this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatagramArrival {
-    /// Index of the interface.
+    /// Index of the network interface on which the datagram arrived.
     pub interface: u32,
     /// Destination address.
     pub destination: IpAddr,
@@ -41,7 +41,7 @@ impl ClientAddress {
     }
 
     /// Returns whether the client is a process on this host, as far as that can be told without a
-    /// system call. Most clients of the address `bind` are.
+    /// system call. That covers most clients of the proxy's address `bind`.
     pub fn is_obviously_local(self, bind: IpAddr) -> bool {
         let ip = self.ip();
         let is_own = ip == bind || ip.is_loopback();

@@ -47,10 +47,10 @@ use net::linux::nft::{
 };
 
 const PORT_MAP_NAME: &str = "ports";
-/// Base chains with their hooks.
+/// Names of the table's base chains, with their netfilter hook numbers.
 const BASE_CHAINS: [(&str, u32); 2] = [("prerouting", chains::NF_INET_PRE_ROUTING), ("output", 3)];
 const NAT_CHAIN_PRIORITY: i32 = -105;
-/// Names of the loaded tables of legacy iptables.
+/// Files that list the loaded tables of legacy iptables.
 const IPTABLES_TABLE_LIST_PATHS: [&str; 2] =
     ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
 const NO_CONNTRACK_MESSAGE: &str =
@@ -69,13 +69,15 @@ pub(crate) struct Redirects {
     targets: Arc<RedirectTargets>,
     /// Whether the nftables table has to exist.
     is_wanted: bool,
-    /// Last redirection of each UDP port, beginning with those of a predecessor.
+    /// The port number to which each UDP port was last redirected. Initially read from the previous
+    /// proxy's table.
     last_udp: RedirectTargets,
     fault: Option<String>,
     /// Subscription to nftables changes. Present once there have been ports, if the process has the
     /// privilege.
     changes: Option<ChangeSubscription>,
-    /// Input of [`run_conntrack_cleanup`], once there has been a UDP port.
+    /// Sends the current targets to the task [`run_conntrack_cleanup`]; `None` until there is a UDP
+    /// port.
     sweeps_tx: Option<watch::Sender<Arc<RedirectTargets>>>,
 }
 
@@ -340,8 +342,8 @@ fn delete_stale_conntrack_entries(bind: IpAddr, targets: &RedirectTargets) {
     }
 }
 
-/// Returns the names of the tables, of any family, with a base chain of this type. None without the
-/// privilege.
+/// Returns the names of the tables, of any family, with a base chain of this type. The list is
+/// empty if the process may not read nftables.
 fn tables_with_chain(chain_type: &str) -> Vec<String> {
     let mut tables = Vec::new();
     let _ = chains::list(&mut |chain| {
@@ -352,7 +354,7 @@ fn tables_with_chain(chain_type: &str) -> Vec<String> {
     tables
 }
 
-/// Reads the map of a table. Fails if there is none.
+/// Reads the redirect targets from the port map of an nftables table. Fails if it does not exist.
 fn read_targets(table: &str) -> Result<RedirectTargets, NftError> {
     let elements = table::read_elements(&mut NftConnection::open()?, table, PORT_MAP_NAME)?;
     let targets = elements.iter().filter_map(|(key, value)| {

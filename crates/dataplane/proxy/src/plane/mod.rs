@@ -53,10 +53,11 @@ pub trait Plane: Send + 'static {
     /// takes over.
     fn shut_down(self, leaving: bool) -> impl Future<Output = ()> + Send;
 
-    /// Returns the current state.
+    /// Returns the data plane's current report: the routes that it serves, its error and its
+    /// status.
     fn report(&self) -> Report;
 
-    /// Returns its current counters, if it has any.
+    /// Returns the data plane's call and traffic counters, if it has any.
     fn counters(&self) -> Option<Arc<dyn Counters>> {
         None
     }
@@ -67,13 +68,13 @@ pub trait Plane: Send + 'static {
         std::future::pending()
     }
 
-    /// Returns the timing of the loop.
+    /// Returns how often the control loop checks this data plane.
     fn schedule(&self) -> CheckSchedule {
         CheckSchedule::default()
     }
 }
 
-/// Timing of the loop for one data plane.
+/// When the control loop checks and repairs one data plane.
 #[derive(Debug)]
 pub struct CheckSchedule {
     /// Interval between checks; 1 s.
@@ -96,19 +97,19 @@ impl Default for CheckSchedule {
     }
 }
 
-/// Inputs and reports of the data planes of one process.
+/// Runs the control loops of one process's data planes, and holds the channels that they share.
 #[derive(Debug, Clone)]
 pub struct PlaneRunner {
     /// Newest routing update. The last one stays in force when the sender is dropped.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// Newest report of each data plane.
     pub reports: Reports,
-    /// Cancelled when the data planes of earlier agents have released the ports. No view is applied
-    /// before.
+    /// Cancelled when the data planes of earlier agents have released the ports. No routing update
+    /// is applied before that.
     pub ports_released: CancellationToken,
     /// Cancelled before `shutdown` when this host leaves the cluster.
     pub leaving: CancellationToken,
-    /// Ends the loops.
+    /// Cancel this to end the control loops and shut the data planes down.
     pub shutdown: CancellationToken,
     /// Whether the data planes' problems are added to this process's list of problems. False in a
     /// worker process, whose agent reports them.
@@ -116,7 +117,8 @@ pub struct PlaneRunner {
 }
 
 impl PlaneRunner {
-    /// Creates the inputs for a process that waits for no predecessor.
+    /// Creates a runner that applies routes at once, without waiting for an earlier agent to
+    /// release the ports.
     pub fn new(views_rx: watch::Receiver<Arc<View>>, shutdown: CancellationToken) -> Self {
         let vacated = CancellationToken::new();
         vacated.cancel();
@@ -143,7 +145,7 @@ impl PlaneRunner {
         let mut reporter = Reporter::default();
         // Time of the next check.
         let mut due = Instant::now();
-        // The current view counts as new for this data plane.
+        // Mark the current routing update as unseen, so that this data plane applies it.
         self.views_rx.mark_changed();
         loop {
             let next_view = async {

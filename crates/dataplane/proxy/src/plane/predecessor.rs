@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use routes::Intake;
 
-/// The built-in proxy that an earlier agent has left.
+/// Whether the built-in proxy of an earlier agent is still running, and which ports it holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum PreviousProxy {
     /// No earlier proxy is running.

@@ -30,16 +30,18 @@ use crate::{
 /// State of one data plane.
 #[derive(Debug, Clone)]
 pub struct Report {
-    /// Routes in force; `None` if no client of this host depends on this data plane.
+    /// The routes that the data plane currently serves; `None` if no client of this host depends on
+    /// this data plane.
     pub served: Option<ServedRoutes>,
-    /// Problem of the last step, which the loop retries.
+    /// Why the data plane's last operation failed, if it did. The control loop retries it.
     pub error: Option<Problem>,
     /// Status that only this kind of data plane has.
     pub detail: PlaneDetail,
 }
 
 impl PlaneStatus {
-    /// Returns the report of a proxy with this status. It serves no routes while it opens ports.
+    /// Returns the report of a proxy with this status. While any port is still being opened, the
+    /// report says that no routes are served.
     pub fn report(self: &Arc<Self>) -> Report {
         let mut served = ServedRoutes {
             routes: self.routes,

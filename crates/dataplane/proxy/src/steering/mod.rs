@@ -34,7 +34,7 @@ use tokio::net::TcpListener;
 use self::pasta_markers::PastaMarkers;
 use crate::bpf::{KernelError, ip_bytes, raise_memlock_limit};
 
-/// Built from `program.c` by `build-bpf`.
+/// The compiled BPF steering program, which `build-bpf` builds from `program.c`.
 const BPF_OBJECT_BYTES: &[u8] = aya::include_bytes_aligned!("program.o");
 /// Number of ports in each element of the BPF map `refused`, which is a bitmap.
 const PORTS_PER_BITMAP_WORD: u16 = 64;
@@ -50,16 +50,16 @@ pub fn can_steer(bind: IpAddr) -> bool {
     is_for_services && may_load && effective.contains(CapabilitySet::NET_ADMIN)
 }
 
-/// The attached program, with its maps.
+/// The attached BPF steering program, with its maps.
 pub(crate) struct Steering {
-    /// Holds the attachment.
+    /// The loaded BPF object. Dropping it detaches the program.
     _program: Ebpf,
     listeners: SockMap<MapData>,
     refused: Array<MapData, u64>,
     refused_ports: BTreeSet<u16>,
-    /// Address of all listeners.
+    /// The address and port that all steered listeners share.
     address: SocketAddr,
-    /// Reserves that address while there is no listener.
+    /// A bound socket that keeps `address` reserved while there is no listener.
     _reservation: Socket,
     markers: PastaMarkers,
 }
@@ -73,7 +73,7 @@ impl fmt::Debug for Steering {
 }
 
 impl Steering {
-    /// Attaches the program to this network namespace, without ports.
+    /// Attaches the BPF program to this network namespace. It steers no port yet.
     pub(crate) fn attach(bind: IpAddr) -> Result<Self, KernelError> {
         // The loader parses all kernel types (BTF), 20 MB in small allocations. A separate thread
         // has its own heap, so this does not fragment the memory used for requests.
@@ -127,7 +127,7 @@ impl Steering {
         TcpListener::from_std(socket.into())
     }
 
-    /// Gives no further connections to the socket of `port`.
+    /// Stops steering new connections for `port` to its socket.
     pub(crate) fn stop_steering_port(&mut self, port: u16) {
         // Fails only if the port has no socket.
         let _ = self.listeners.clear_index(&port.into());

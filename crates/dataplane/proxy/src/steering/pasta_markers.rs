@@ -4,8 +4,8 @@
 //! Before it connects to an address of its host, an older pasta (such as Debian 12's) tries to bind
 //! that address and port. If the bind succeeds, pasta concludes that no server is there, and gives
 //! up. A marker makes that bind fail. Servers can still listen on the port if they set
-//! `SO_REUSEADDR`, as nearly all do. A marker does block the other servers, so markers are used
-//! only on hosts where pasta is installed.
+//! `SO_REUSEADDR`, as nearly all do. A marker does block servers that do not set it, so markers are
+//! used only on hosts where pasta is installed.
 
 use std::{
     collections::BTreeMap,

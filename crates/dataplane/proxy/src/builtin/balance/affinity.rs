@@ -30,13 +30,13 @@ pub(in crate::builtin) struct Stickiness {
     cookie: String,
 }
 
-/// Header fields of a request, as the instance gets them.
+/// Access to the header fields of a request, after the proxy has rewritten them for the instance.
 pub(in crate::builtin) trait RequestFields {
-    /// Returns the values of the fields with this name in lower case.
+    /// Returns the values of all header fields called `name`, which must be in lower case.
     fn values(&self, name: &str) -> impl Iterator<Item = &[u8]>;
 }
 
-/// The head of an HTTP/1.1 request as this proxy has written it. The body may follow.
+/// Reads fields from an HTTP/1.1 request head that this proxy has encoded. The body may follow.
 impl RequestFields for [u8] {
     fn values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         let lines = split_bytes(self, b'\n')
@@ -185,8 +185,8 @@ impl RendezvousScore {
         }
     }
 
-    /// Compares `weight / -ln(hash)`, with the hash between 0 and 1. That gives each instance the
-    /// share of its weight.
+    /// Compares `weight / -ln(hash)`, with the hash between 0 and 1. Each instance thus wins a
+    /// share of the keys that is proportional to its weight.
     pub(in crate::builtin) fn exceeds(self, other: Self) -> bool {
         let has_higher_hash = self.hash > other.hash;
         // Compute logarithms only if one score has the higher hash and the other the higher weight.

@@ -63,7 +63,8 @@ struct PoolState {
     /// Endpoints that get only their existing sticky sessions: draining ones, and those on
     /// unresponsive hosts.
     sticky_only: Vec<PoolEntry>,
-    /// Start of the search: the index after the last selected endpoint.
+    /// Index in `entries` at which the next search starts: the one after the last selected
+    /// endpoint.
     next: usize,
     /// Stride-scheduling progress of the last selected endpoint. New and returning endpoints start
     /// at this value.
@@ -78,8 +79,8 @@ struct PoolEntry {
     weight: u8,
     /// Whether the endpoint is selected only when no other endpoint responds.
     is_reserve: bool,
-    /// Increases by [`ROUND_ROBIN_STRIDE`] divided by the weight with each selection: equal for
-    /// endpoints that received their share.
+    /// Position in the weighted round robin; the endpoint with the lowest value is next. Each
+    /// selection adds [`ROUND_ROBIN_STRIDE`] divided by the weight.
     progress: u64,
     ejection: Option<Ejection>,
 }
@@ -114,7 +115,8 @@ pub(super) struct SelectedEndpoint {
     endpoint: Arc<Upstream>,
     /// Whether this is the single connection that tests the endpoint after an ejection.
     trial: bool,
-    /// Whether this is the last resort: no other endpoint could serve the client as well.
+    /// Whether this endpoint gets the longer connect timeout: no other endpoint is left, or it
+    /// holds the client's sticky session and is not marked as failed.
     last: bool,
     /// Whether the endpoint was selected because it holds the client's sticky session.
     is_sticky: bool,
@@ -127,7 +129,8 @@ impl EndpointPool {
         self.replace_with_identities(weights, &|_| InstanceIdentity::default());
     }
 
-    /// Like `replace`, but `identity` also tells which instance is behind each endpoint.
+    /// Like [`Self::replace_endpoints`], but `identity` also tells which instance is behind each
+    /// endpoint.
     pub(super) fn replace_with_identities(
         &self,
         weights: &BTreeMap<Destination, u8>,
@@ -315,7 +318,7 @@ impl EndpointPool {
         selected.endpoint.total.fetch_add(1, Relaxed);
     }
 
-    /// Records that the endpoint can be reached.
+    /// Records that the endpoint can be reached, which ends its ejection.
     pub(super) fn record_reply(&self, selected: &SelectedEndpoint) {
         if let Some(entry) = lock(&self.inner).entry(selected) {
             entry.ejection = None;
@@ -381,14 +384,14 @@ impl EndpointPool {
         }
     }
 
-    /// Closes all idle connections.
+    /// Closes the idle HTTP/1.1 connections, except those that a client has authenticated.
     pub(super) fn close_idle(&self) {
         for upstream in self.upstreams() {
             upstream.h1_pool.close_unauthenticated();
         }
     }
 
-    /// All endpoints, ordered by address.
+    /// Returns the endpoints, ordered by address, without those that only serve sticky sessions.
     pub(super) fn snapshot_endpoints(&self, now: Instant) -> Vec<EndpointSnapshot> {
         lock(&self.inner)
             .entries
@@ -402,7 +405,7 @@ impl EndpointPool {
 }
 
 impl PoolState {
-    /// Selects the entry at `at`.
+    /// Selects the endpoint at index `at`: advances the round robin and counts an open connection.
     fn select(&mut self, at: usize, last: bool, now: Instant) -> SelectedEndpoint {
         self.next = at + 1;
         let reached = self.entries[at].progress.max(self.progress);
@@ -432,7 +435,8 @@ impl PoolState {
         one.load_cost(heaviest, now) > LOAD_RATIO_MAX * other.load_cost(heaviest, now)
     }
 
-    /// Entry of a selected endpoint, unless it was removed (and perhaps added again) since.
+    /// Returns the pool entry of a selected endpoint, unless it was removed (and perhaps added
+    /// again) since.
     fn entry(&mut self, selected: &SelectedEndpoint) -> Option<&mut PoolEntry> {
         self.entries
             .iter_mut()
@@ -452,7 +456,8 @@ impl PoolEntry {
         }
     }
 
-    /// Ejects the endpoint, and for longer after a failed `trial`.
+    /// Ejects the endpoint, so that it is selected last. A failed `trial` doubles the ejection
+    /// time.
     fn eject(&mut self, trial: bool, now: Instant) {
         let length = match self.ejection {
             None => EJECTION_TIME_MIN,
@@ -518,7 +523,7 @@ impl SelectedEndpoint {
         self.endpoint.destination
     }
 
-    /// Returns whether another endpoint can serve the client as well.
+    /// Returns whether the client could use another endpoint instead of this one.
     pub(super) fn has_alternative_endpoint(&self) -> bool {
         !self.last && !self.is_sticky
     }

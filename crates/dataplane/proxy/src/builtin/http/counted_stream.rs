@@ -26,7 +26,7 @@ const COALESCED_WRITE_BYTES_MAX: usize = 2048;
 /// 9113, 4.1).
 pub(super) const PROTOCOL_SNIFF_BYTES: usize = 9;
 
-/// Owner of the byte counters.
+/// The port or endpoint to whose counters a connection's bytes are added.
 #[derive(Debug)]
 pub(super) enum ByteCounter {
     /// Counts the traffic of a client of this port.
@@ -42,7 +42,8 @@ pub(super) struct CountedStream {
     pub(super) byte_counter: ByteCounter,
     /// Bytes that were already read from the socket. Reads return them first.
     pub(super) prefetched: Bytes,
-    /// Receives the first [`PROTOCOL_SNIFF_BYTES`] of the data that is read.
+    /// Buffer that collects the first [`PROTOCOL_SNIFF_BYTES`] that are read, for protocol
+    /// detection.
     pub(super) sniffed: Option<Arc<Mutex<Vec<u8>>>>,
 }
 

@@ -1,4 +1,5 @@
-//! The time as the value of the field Date (RFC 9110, 6.6.1). Each thread formats it once a second.
+//! Formats the current time for the HTTP Date header (RFC 9110, 6.6.1). Each thread formats it once
+//! a second.
 
 use std::{
     cell::Cell,
@@ -27,7 +28,7 @@ pub(super) fn current_http_date() -> [u8; DATE_BYTES] {
 fn format_http_date(second: i64) -> [u8; DATE_BYTES] {
     let time = jiff::Timestamp::from_second(second).unwrap_or_default();
     let date = time.strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
-    // Has this length until the year 9999.
+    // The formatted date has exactly `DATE_BYTES` bytes until the year 9999.
     date.as_bytes().try_into().unwrap_or([b' '; DATE_BYTES])
 }
 

@@ -12,7 +12,8 @@ use std::{
 
 use tokio::time::{Sleep, sleep};
 
-/// Timer on the heap for a connection, or pinned in the task of an HTTP/2 stream.
+/// Reusable timer for changing deadlines. Its `Sleep` is boxed for an HTTP/1.1 connection, and
+/// pinned in the task for an HTTP/2 stream.
 #[derive(Debug)]
 pub(super) struct DeadlineTimer<P = Box<Sleep>>(pub(super) Pin<P>);
 
@@ -23,8 +24,8 @@ pub(super) fn unarmed_sleep() -> Sleep {
 }
 
 impl<P: DerefMut<Target = Sleep>> DeadlineTimer<P> {
-    /// Returns ready when `deadline` has passed; never without one. Wakes the caller's task at that
-    /// time.
+    /// Returns ready once `deadline` has passed, and wakes the caller's task at that time. Stays
+    /// pending if `deadline` is `None`.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, deadline: Option<Instant>) -> Poll<()> {
         let Some(deadline) = deadline.map(tokio::time::Instant::from_std) else {
             return Poll::Pending;

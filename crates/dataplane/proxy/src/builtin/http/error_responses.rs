@@ -19,7 +19,7 @@ const RETRY_AFTER_SECS: &str = "1";
 /// Reason why there is no response from an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ProxyError {
-    /// The head of the request is no valid HTTP.
+    /// The head of the request is not valid HTTP.
     Malformed(HeadError),
     /// The head of the request did not arrive in time.
     HeadTimeout,
@@ -35,7 +35,7 @@ pub(super) enum ProxyError {
     Unreachable { tried: usize },
     /// The endpoint closed the connection.
     ConnectionTerminated,
-    /// The endpoint sent invalid HTTP, with this fault.
+    /// The endpoint sent invalid HTTP. The text says what is wrong with it.
     MalformedResponse(Box<str>),
     /// The head of the endpoint's response exceeds a size limit. The endpoint is not considered
     /// faulty.
@@ -121,7 +121,7 @@ impl ProxyError {
         }
     }
 
-    /// Body of the response.
+    /// Returns the plain-text body of the error response.
     pub(super) fn body_text(&self, service: &str) -> String {
         format!("sidecar: {}\n", self.describe(service))
     }
@@ -144,7 +144,7 @@ impl ProxyError {
         matches!(self, Self::Refused(_) | Self::ClientBroken)
     }
 
-    /// Head of the response over HTTP/2.
+    /// Builds the head of the error response for an HTTP/2 client.
     pub(super) fn to_h2_response(&self) -> Response<()> {
         let mut response = Response::new(());
         *response.status_mut() = self.status();

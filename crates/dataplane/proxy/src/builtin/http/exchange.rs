@@ -54,7 +54,8 @@ pub(super) trait ClientSide: Send {
         attempt: &Attempt<'_>,
     ) -> impl Future<Output = Result<(), AttemptError>> + Send;
 
-    /// Returns ready when the client can take the next head, and an error when it is gone.
+    /// Returns ready when the client can receive the next response head, and an error when it is
+    /// gone.
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
 
     /// Parses a response head from an HTTP/1.1 endpoint. An informational (1xx) head is relayed to
@@ -85,10 +86,11 @@ pub(super) trait EndpointSide<C> {
     /// request, so that a short network outage does not abort the request.
     const IS_SHARED: bool;
 
-    /// Returns ready once the connection has taken the head of the request.
+    /// Returns ready once the request head has been written to the endpoint's connection.
     fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
 
-    /// Waits for the next head. An informational one goes to the client and yields `None`.
+    /// Waits for the next response head. An informational (1xx) one is relayed to the client and
+    /// yields `None`.
     fn poll_head(
         &mut self,
         cx: &mut Context<'_>,
@@ -100,7 +102,7 @@ pub(super) trait EndpointSide<C> {
     fn poll_host_loss(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 }
 
-/// State of a request that outlasts its attempts.
+/// State of one HTTP request, shared by all attempts to forward it.
 #[derive(Debug)]
 pub(super) struct HttpExchange<'a> {
     pub(super) attempts: RetryState<'a>,
@@ -163,7 +165,7 @@ impl HttpExchange<'_> {
             }
         };
         match error {
-            // No response can be sent.
+            // The client has disconnected, so no response can be sent.
             ProxyError::ClientGone => return self.call.fail(),
             // This stream reset represents a gRPC status that is not counted as an error of the
             // instance.

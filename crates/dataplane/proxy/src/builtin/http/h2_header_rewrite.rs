@@ -30,13 +30,14 @@ const TE_TRAILERS_VALUE: HeaderValue = HeaderValue::from_static("trailers");
 /// Reason why a request is not forwarded at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RequestRejection {
-    /// HTTP/1.1 requires a Host field.
+    /// The request has no Host field, which HTTP/1.1 requires.
     #[error("the request has no Host")]
     NoHost,
-    /// Two readers may interpret two Host fields differently.
+    /// The request has several Host fields, which the proxy and the endpoint might read
+    /// differently.
     #[error("the request has more than one Host")]
     ManyHosts,
-    /// The target is invalid.
+    /// The request target (the URI in the request line) is invalid.
     #[error("the target of the request is not valid for a reverse proxy")]
     BadTarget,
     /// The method is CONNECT, which only a forward proxy supports.
@@ -211,7 +212,7 @@ fn join_cookies(fields: &mut HeaderMap) {
 
 /// Removes the fields that apply to one connection only.
 fn remove_hop_by_hop(fields: &mut HeaderMap) {
-    // Most messages have none, and a check is cheaper than a removal.
+    // Most messages have no hop-by-hop fields, and a check is cheaper than a removal.
     if !fields.keys().any(|name| field_kind(name).is_hop_by_hop()) {
         return;
     }
@@ -235,7 +236,7 @@ fn field_kind(name: &HeaderName) -> HeaderKind {
     HeaderKind::from_name(name.as_str().as_bytes())
 }
 
-/// Appends an item to a list field, on one line.
+/// Appends `value` to the comma-separated header `name`, merging repeated fields into one.
 fn append_list_item(fields: &mut HeaderMap, name: HeaderName, value: HeaderValue) {
     let values: Vec<&[u8]> = fields
         .get_all(&name)
@@ -256,7 +257,7 @@ fn append_list_item(fields: &mut HeaderMap, name: HeaderName, value: HeaderValue
     }
 }
 
-/// Address as the value of a field.
+/// Formats an address as a header value.
 pub(super) fn address_value(address: impl ToString) -> HeaderValue {
     HeaderValue::try_from(address.to_string()).unwrap_or(HeaderValue::from_static("unknown"))
 }

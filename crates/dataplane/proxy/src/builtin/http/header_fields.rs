@@ -8,7 +8,7 @@ pub(super) const VIA_HTTP_1_1: &str = "1.1 sidecar";
 pub(super) const VIA_HTTP_1_0: &str = "1.0 sidecar";
 pub(super) const VIA_HTTP_2: &str = "2 sidecar";
 
-/// Header field, identified by its name.
+/// Which of the header fields that matter to the proxy a field is, judging by its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum HeaderKind {
     Authorization,
@@ -67,7 +67,8 @@ impl HeaderKind {
         }
     }
 
-    /// Returns whether the field applies to one connection only, regardless of Connection.
+    /// Returns whether the field applies to one connection only, even if the Connection header does
+    /// not list it.
     pub(super) fn is_hop_by_hop(self) -> bool {
         matches!(
             self,

@@ -64,7 +64,8 @@ pub(super) async fn serve(
     meter: &Arc<CallMeter>,
     shared: Arc<ProxyState>,
 ) {
-    // This future only wakes the task. The code that waits for a request checks the flag.
+    // This future never completes. It only wakes the task, so that the code that waits for a
+    // request checks the `closing` flag.
     let closing = async {
         shared.closing.cancelled().await;
         pending::<()>().await;
@@ -133,6 +134,6 @@ async fn lingering_close(mut client: TcpStream) {
     let drain = async {
         while let Ok(Ok(1..)) = timeout(LINGER_IDLE_TIMEOUT, client.read(&mut rest)).await {}
     };
-    // A client that still sends after that is cut off.
+    // A client that is still sending after this timeout is cut off.
     let _ = timeout(LINGER_TOTAL_TIMEOUT, drain).await;
 }

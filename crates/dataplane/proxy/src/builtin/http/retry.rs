@@ -54,7 +54,7 @@ pub(super) enum AttemptError {
     Lost,
     /// Like `Lost`, because the endpoint's host acknowledges nothing.
     Vanished,
-    /// A retry is useless.
+    /// A retry would not help, so the request ends with this error.
     Final(ProxyError),
 }
 
@@ -83,7 +83,7 @@ pub(super) struct Attempt<'a> {
     pub(super) begun: Instant,
     /// Whether the request may be sent again when it is unknown whether it has arrived.
     pub(super) is_repeatable: bool,
-    /// Whether the request goes to another endpoint if this one loses it.
+    /// Whether the request is retried on another endpoint if this one does not respond to it.
     pub(super) may_repeat: bool,
 }
 
@@ -101,8 +101,8 @@ impl Attempt<'_> {
         connection::dial_endpoint(&self.selected, self.port, self.shared, unheard_max).await
     }
 
-    /// Records a failure on an HTTP/1.1 connection, which was opened for the request if it
-    /// `is_fresh`. Returns the failure of the attempt.
+    /// Records a failure on an HTTP/1.1 connection. `is_fresh` means that the connection was opened
+    /// for this request. Returns `failure`, or `Stale` if a pooled connection was already closed.
     pub(super) fn record_failure(&self, failure: AttemptError, is_fresh: bool) -> AttemptError {
         let pool = &self.port.pool;
         match failure {
@@ -123,12 +123,12 @@ impl Attempt<'_> {
     }
 }
 
-/// A request to a sticky route.
+/// Sticky-session data of one request, if its route has sticky sessions.
 #[derive(Debug)]
 struct StickyRequest {
     stickiness: Arc<Stickiness>,
     affinity: Option<Affinity>,
-    /// Present if the route sets a cookie.
+    /// Attributes of the proxy's sticky-session cookie; `None` if the route sets no cookie.
     cookie_attributes: Option<&'static str>,
 }
 
@@ -140,7 +140,7 @@ pub(super) struct RetryState<'a> {
     pub(super) started: Instant,
     /// Whether the request may be sent again when it is unknown whether it has arrived.
     is_repeatable: bool,
-    /// Start of the next attempt.
+    /// Time at which the next attempt starts.
     now: Instant,
     /// Number of attempts so far.
     pub(super) count: u32,
@@ -258,8 +258,8 @@ impl<'a> RetryState<'a> {
         })
     }
 
-    /// Waits for an instance after this error of [`Self::next_attempt`], if the port expects one.
-    /// Returns whether to go on.
+    /// Waits for a new instance after [`Self::next_attempt`] has failed with `error`, if the port
+    /// expects one. Returns whether to try the endpoints again.
     pub(super) async fn wait_for_instance(&mut self, error: &ProxyError) -> bool {
         let is_unsent = matches!(
             error,
@@ -287,7 +287,8 @@ impl<'a> RetryState<'a> {
                 .await
     }
 
-    /// Waits if that may help. Returns whether all endpoints get another attempt.
+    /// Waits for an unresponsive host or a new instance, if that may help. Returns whether all
+    /// endpoints get another attempt.
     async fn wait_before_retry(&mut self, failure: RetryableFailure<'_>) -> bool {
         let decision = self.wait.decide_retry(failure, Instant::now());
         if let (RetryableFailure::SilentHost(selected), RetryDecision::RetryAfterPause) =

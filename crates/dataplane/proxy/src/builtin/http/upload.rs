@@ -53,7 +53,7 @@ pub(super) fn stall_timeout(status: u16, limits: &Limits) -> Duration {
     }
 }
 
-/// End of an upload that has outlasted its response.
+/// Outcome of an upload that continued after its response was complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum UploadEnd {
     /// The whole body was written to the endpoint's connection.
@@ -71,9 +71,9 @@ pub(super) enum UploadEnd {
 /// Future that sends the body, and fails when the attempt has to end.
 type SendBodyFuture<'a> = Pin<&'a mut (dyn Future<Output = Result<(), AttemptError>> + Send)>;
 
-/// Upload of one attempt.
+/// The sending of a request body to the endpoint during one attempt.
 pub(super) struct Upload<'a> {
-    /// `None` once it has completed.
+    /// The future that sends the body; `None` once it has completed.
     sending: Option<SendBodyFuture<'a>>,
     pub(super) progress: &'a UploadProgress,
 }

@@ -55,7 +55,7 @@ pub(in crate::builtin) struct ClientCapacity {
     /// Limits how many of `permits` HTTP/2 clients may take for additional connections.
     extra_connections: Arc<Semaphore>,
     descriptors: usize,
-    /// Configured maximum.
+    /// Configured maximum number of concurrent clients.
     configured: usize,
     /// Number of permits, including those in use.
     size: AtomicUsize,
@@ -78,8 +78,8 @@ impl ClientCapacity {
         capacity
     }
 
-    /// Adapts the number of permits to the number of open ports. Permits in use are withdrawn by
-    /// later calls. Only one task may call this.
+    /// Adapts the number of permits to the number of open ports. If it shrinks, permits that are in
+    /// use are withdrawn by a later call. Only one task may call this.
     pub(in crate::builtin) fn adjust_for_ports(&self, ports: usize) {
         let wanted = clients_max(self.descriptors, ports).min(self.configured);
         resize_semaphore(&self.permits, &self.size, wanted);

@@ -13,13 +13,13 @@ use crate::lock;
 
 /// Linux's default range, used if the system's range cannot be read.
 const DEFAULT_RANGE: RangeInclusive<u16> = 32_768..=60_999;
-/// Time after which the settings are read again.
+/// Time after which the port range is read from `/proc` again.
 const CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Snapshot of the ephemeral port range.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::builtin) struct PortRange {
-    /// Number of its ports that are not reserved.
+    /// Number of ports in the range that are not reserved.
     pub(in crate::builtin) count: usize,
     /// Source ports that the proxy may bind explicitly: the odd ports in the last quarter of the
     /// range. Conflicts are least likely there, since Linux prefers even ports for connections and

@@ -20,13 +20,13 @@ pub struct Options {
     /// Gossip port of the agent. It distinguishes proxies in one network namespace.
     #[serde(default)]
     pub gossip_port: u16,
-    /// Address to which gossip is bound, unless it is all addresses.
+    /// IP address to which gossip is bound; `None` if it is bound to all addresses.
     #[serde(default)]
     pub gossip_ip: Option<IpAddr>,
-    /// Clients of private routes besides this host and its containers.
+    /// Clients that may use private routes, in addition to this host and its containers.
     #[serde(default)]
     pub private_clients: Vec<AllowedClient>,
-    /// Directory of the socket for stand-ins.
+    /// Directory of the Unix socket on which stand-in containers pass their ports to the proxy.
     #[serde(default)]
     pub stand_in_directory: Option<PathBuf>,
 }
@@ -42,7 +42,7 @@ pub struct Limits {
     pub connect_timeout_last: Duration,
     /// Time after which no further endpoint is tried for a connection; 10 s.
     pub connect_deadline: Duration,
-    /// Drain timeout of connections at shutdown; 5 s.
+    /// Time that open connections get to finish at shutdown; 5 s.
     pub drain_deadline: Duration,
     /// Maximum number of concurrent connections, over all ServicePorts; 65,536, or fewer if the
     /// process's file descriptors do not suffice: see [`client_capacity`]. One more per ServicePort
@@ -62,7 +62,8 @@ pub struct Limits {
     /// Idle timeout of a client's connection; 610 s. The timeout announced to clients is ten
     /// seconds shorter, so that no request races with the closing of its connection.
     pub idle_timeout: Duration,
-    /// Interval at which counts are published, in addition to every change of a listener; 1 s.
+    /// Interval at which the proxy publishes its status; 1 s. It also does so whenever a listener
+    /// changes.
     pub status_interval: Duration,
 }
 
@@ -84,7 +85,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Idle timeout of a client's connection while other clients wait; 30.5 s.
+    /// Idle timeout of a client's connection while other clients wait for capacity; 30.5 s.
     pub(super) fn idle_timeout_crowded(&self) -> Duration {
         self.idle_timeout / 20
     }

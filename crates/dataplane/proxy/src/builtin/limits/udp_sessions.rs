@@ -147,7 +147,8 @@ impl SessionTable {
     /// Evicts the session of a group that has been idle longest, unless it was used after `limit`.
     fn evict_oldest(&mut self, address: SocketAddr, limit: u64) -> Option<OwnedSemaphorePermit> {
         let group = self.groups.get_mut(&address)?;
-        // Bounded, since busy sessions are used again during the search.
+        // Re-index sessions by their last use until the first one is up to date. The loop is
+        // bounded, since busy sessions are used again during the search.
         for _ in 0..group.len() {
             let first = group.first_entry()?;
             let ((filed, number), used) = (*first.key(), first.get().0.last_used.load(Relaxed));
@@ -181,14 +182,14 @@ impl SessionTable {
 }
 
 impl SessionSlot {
-    /// Records a datagram.
+    /// Records that the session has just relayed a datagram, which resets its idle time.
     pub(in crate::builtin) fn touch(&self, now: Instant) {
         self.usage
             .last_used
             .store(self.budget.micros_since_start(now), Relaxed);
     }
 
-    /// Time without a datagram.
+    /// Returns the time since the session's last datagram.
     pub(in crate::builtin) fn idle_time(&self, now: Instant) -> Duration {
         let used = self.usage.last_used.load(Relaxed);
         Duration::from_micros(self.budget.micros_since_start(now).saturating_sub(used))

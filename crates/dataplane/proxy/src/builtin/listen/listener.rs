@@ -62,7 +62,8 @@ impl OpenSocket {
 pub(in crate::builtin) struct Listener {
     pub(in crate::builtin) socket: OpenSocket,
     pub(in crate::builtin) intake: Intake,
-    /// See [`OpenSocket::local_port`].
+    /// Port number to which the socket is bound. It differs from the ServicePort if clients are
+    /// steered or redirected.
     pub(in crate::builtin) local_port: u16,
     clients: ClientAcceptor,
     stop: CancellationToken,
@@ -116,7 +117,7 @@ impl Listener {
         }
     }
 
-    /// Serves new clients, and those that have waited.
+    /// Starts to serve clients, including those that queued up while the listener was paused.
     pub(in crate::builtin) fn resume(&mut self) {
         if self.task.is_some() {
             return;

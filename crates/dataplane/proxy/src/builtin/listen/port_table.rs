@@ -49,7 +49,7 @@ pub struct Listeners {
 #[derive(Debug)]
 pub(in crate::builtin) struct PortTable {
     bind: IpAddr,
-    /// Second address of the ports, as `::1` is for 127.0.0.1.
+    /// Second IP address on which every port is also served, such as `::1` besides 127.0.0.1.
     pub(in crate::builtin) secondary_bind: Option<IpAddr>,
     shared: Arc<ProxyState>,
     opener: SocketOpener,
@@ -173,18 +173,19 @@ impl PortTable {
         served.count() + self.opener.extra_descriptor_count()
     }
 
-    /// Waits until a process has changed nf_tables, which calls for a [check](Self::check). Cancel
-    /// safe.
+    /// Waits until a process has changed nf_tables, after which the caller should call
+    /// [`Self::run_maintenance`]. Cancel safe.
     pub(in crate::builtin) async fn firewall_changed(&mut self) {
         self.opener.redirects.firewall_changed().await;
     }
 
-    /// Whether a port waits for another attempt to open it.
+    /// Returns whether any port could not be opened and has to be retried.
     pub(in crate::builtin) fn has_failed_port(&self) -> bool {
         self.entries.values().any(PortEntry::needs_socket)
     }
 
-    /// Applies the differences between two routes. Returns the ports that have changed.
+    /// Applies the changes from the routes `before` to `routes`. Returns the ports that have
+    /// changed.
     pub(in crate::builtin) async fn apply_routes(
         &mut self,
         before: &Routes,
@@ -289,7 +290,7 @@ impl PortTable {
         !is_http
     }
 
-    /// Starts to serve the predecessor's socket for a port, if there is one.
+    /// Starts a listener on the socket that the previous proxy has passed on for this port, if any.
     fn adopt_inherited_socket(
         &mut self,
         (protocol, number): PortKey,
@@ -429,7 +430,8 @@ impl PortTable {
         self.report_redirect_failures();
     }
 
-    /// Marks the redirected ports as failed while no packet reaches them.
+    /// Marks the redirected ports as failed while the nftables redirect does not work, and as
+    /// listening otherwise.
     fn report_redirect_failures(&mut self) {
         let fault = self.opener.redirects.failure_reason();
         for entry in self.entries.values_mut() {
@@ -485,7 +487,8 @@ impl PortTable {
         self.opener.redirects.clear_redirects().await;
     }
 
-    /// Closes all ports. UDP sockets stay open for replies.
+    /// Closes all ports. UDP sockets stay open, so that existing sessions can still send their
+    /// replies.
     pub(in crate::builtin) async fn close_all(&mut self) {
         self.opener.detach_steering();
         let (mut listeners, mut ports) = (Vec::new(), Vec::new());

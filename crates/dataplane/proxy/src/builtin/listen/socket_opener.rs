@@ -103,7 +103,7 @@ impl SocketOpener {
         opened.map_err(|error| ListenError::new(SocketAddr::new(self.bind, number), &error))
     }
 
-    /// Gives no further connections to the steered socket of a port.
+    /// Stops the BPF program from steering new connections for this port to its socket.
     pub(super) fn stop_steering(&mut self, number: u16) {
         if let SteeringState::Attached(steering) = &mut self.steering {
             steering.stop_steering_port(number);

@@ -14,12 +14,12 @@ const RESPONSE_OVERDUE_AFTER: Duration = Duration::from_secs(1);
 /// sending, as netcat does. A later half-close means that it has given up.
 pub(in crate::builtin) const EARLY_HALF_CLOSE_WINDOW: Duration = Duration::from_millis(50);
 
-/// A request or a connection. One that is dropped without a response has failed: its client has
-/// given up.
+/// Records the metrics of one request or connection. If it is dropped before a response, the call
+/// counts as failed, since its client has given up.
 #[derive(Debug)]
 pub(in crate::builtin) struct CallTracker<'a> {
     source: &'a CallMeter,
-    /// The instance that was tried last.
+    /// Meter of the instance that was tried last.
     instance: Option<Arc<CallMeter>>,
     started: Instant,
     stage: CallStage,

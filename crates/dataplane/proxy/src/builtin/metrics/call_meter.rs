@@ -19,16 +19,17 @@ use crate::{
 #[derive(Debug)]
 pub(in crate::builtin) struct CurrentInstance {
     pub(in crate::builtin) name: InstanceName,
-    /// Allocated by the first call.
+    /// The instance's call counters; `None` until its first call.
     pub(in crate::builtin) meter: Option<Arc<CallMeter>>,
 }
 
-/// Calls of one source to one port, or to one instance.
+/// Counts the calls (requests or connections) from one source to one port, or all calls to one
+/// instance.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct CallMeter {
     total: AtomicU64,
     errors: AtomicU64,
-    /// Allocated by the first response.
+    /// Histogram of response times, allocated on the first response.
     latency: OnceLock<Box<AtomicHistogram>>,
     /// Number of overdue requests, by start time.
     overdue: Mutex<BTreeMap<Instant, u64>>,
@@ -43,7 +44,7 @@ impl CallMeter {
         self.errors.fetch_add(1, Relaxed);
     }
 
-    /// Records the time for which a request has waited.
+    /// Records how long a request waited for its response.
     pub(in crate::builtin) fn record_latency(&self, time: Duration) {
         self.latency.get_or_init(Box::default).record(time);
     }

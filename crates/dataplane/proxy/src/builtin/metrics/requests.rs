@@ -17,7 +17,7 @@ pub(in crate::builtin) struct RequestMetrics {
 }
 
 impl RequestMetrics {
-    /// Records the head of a response.
+    /// Counts a response by its status class, and records the time `after` which its head arrived.
     pub(in crate::builtin) fn record_response(&self, status: u16, after: Duration) {
         let class = usize::from(status / 100).clamp(1, 5) - 1;
         let micros = u64::try_from(after.as_micros()).unwrap_or(u64::MAX);

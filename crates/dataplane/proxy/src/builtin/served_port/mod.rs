@@ -229,7 +229,7 @@ impl ServedPort {
         };
     }
 
-    /// Removes the route.
+    /// Removes all endpoints, and records when the port lost its route.
     pub(super) fn remove_route(&self, now: Instant) {
         self.pool.replace_endpoints(&BTreeMap::new());
         lock(&self.owner).vacant.get_or_insert(now);
@@ -264,8 +264,8 @@ impl ServedPort {
         lock(&self.owner).service.clone()
     }
 
-    /// Returns whether the status may differ from `published`, the last one published, although the
-    /// route is the same.
+    /// Returns whether the port's counters or ejections may have changed since the status
+    /// `published`. Route changes are not checked.
     pub(super) fn has_changed(&self, published: &PortStatus) -> bool {
         let counts = &self.counts;
         let is_avoided = |endpoint: &EndpointStatus| endpoint.avoided;

@@ -10,7 +10,8 @@ use std::{
 /// HTTP clients send their request immediately, and people hardly notice this delay.
 const CLIENT_FIRST_BYTE_WAIT: Duration = Duration::from_millis(200);
 
-/// Observations of the protocol of a service.
+/// What a service's traffic has shown about its protocol: whether it is HTTP, or the server speaks
+/// first.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct ObservedProtocol {
     is_http: AtomicBool,
@@ -32,7 +33,7 @@ impl ObservedProtocol {
 
     /// Records that the service has sent an HTTP response.
     pub(in crate::builtin) fn record_http(&self) {
-        // All requests read this, so it is written only once.
+        // Write the flag only once, since all threads read it for every request.
         if !self.is_http.load(Relaxed) {
             self.is_http.store(true, Relaxed);
         }

@@ -28,7 +28,8 @@ use tokio_util::{
 use self::services::StandInServices;
 use super::{StandInsStatus, proxy_state::ProxyState, served_port::ServedPort};
 
-/// Maximum number of connected stand-ins. Further ones are closed, and try again.
+/// Maximum number of connected stand-ins. Further connections are closed, and those stand-ins
+/// retry.
 const STAND_INS_MAX: usize = 4096;
 
 /// The Unix socket to which stand-ins connect, and the ports that they have passed to this proxy.
@@ -70,7 +71,8 @@ impl StandIns {
         }
     }
 
-    /// Applies the routes. No later connection or request uses the previous ones.
+    /// Applies new routes to the stand-ins' ports. They take effect for the next connection or
+    /// request.
     pub(super) fn apply_routes(&mut self, routes: &Routes) {
         self.sessions.services.apply_scrape_targets(&routes.scrapes);
         self.sessions.services.apply_routes(&routes.named);

@@ -49,7 +49,7 @@ pub(super) struct ScrapeServer {
 enum ScrapeAction<'a> {
     /// More bytes are needed.
     Read,
-    /// Status line and body of a response of the proxy.
+    /// Respond directly, with this status and body.
     Respond(&'static str, String),
     /// Forward this rewritten request to the target instance.
     Forward(&'a ScrapeTarget, Vec<u8>),

@@ -19,7 +19,8 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(super) struct StandInServices {
-    /// Changes only while `by_name` is locked, so that no new port gets an old route.
+    /// The current routes of all project services. Changes only while `by_name` is locked, so that
+    /// no new port gets an old route.
     routes_tx: watch::Sender<Arc<NamedServices>>,
     scrapes_tx: watch::Sender<Arc<ScrapeTargets>>,
     by_name: Mutex<BTreeMap<String, StandInService>>,
@@ -165,7 +166,8 @@ impl StandInRegistration {
         }
     }
 
-    /// Returns a port of the service. Route updates are applied to it from now on.
+    /// Returns the state of a port of the service, and creates it if needed. Route updates are
+    /// applied to it from now on.
     pub(super) fn get_or_create_port(&self, key: PortKey) -> Arc<ServedPort> {
         let mut by_name = lock(&self.services.by_name);
         let ports = &mut by_name.entry(self.name.clone()).or_default().ports;
@@ -198,7 +200,7 @@ impl Drop for StandInRegistration {
     }
 }
 
-/// Gives a port its route, or one without endpoints.
+/// Applies the service's route to a port, or a route without endpoints if it has none.
 fn apply_route(routes: &NamedServices, name: &str, key: PortKey, port: &ServedPort) {
     match routes.get(name).and_then(|service| service.route(key)) {
         Some(route) => port.apply_route(route),

@@ -39,7 +39,7 @@ use crate::builtin::{
     udp::{SINGLE_DATAGRAM_IDLE_TIMEOUT, ServiceSocket},
 };
 
-/// Time for a stand-in to say hello.
+/// Time limit for a stand-in to send its hello message after it connects.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Grace period for open connections when their stand-in stops.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ struct StandInSession {
     /// Whether the stand-in can close ports on request: see [`Message::Hello`].
     can_close: bool,
     ports: Vec<StandInPort>,
-    /// The scrape port, which has a server once it is open.
+    /// The port for Prometheus scrapes. `scrape_server` serves it once it is open.
     scrape_port: PortKey,
     scrape_server: Option<AbortOnDropHandle<()>>,
     /// Announced ports that the stand-in could not open.
@@ -176,7 +176,8 @@ async fn receive_hello(channel: &StandInChannel) -> Option<StandInHello> {
 }
 
 impl StandInSession {
-    /// Follows the routes of the service until the connection ends.
+    /// Opens, pauses and closes the stand-in's ports as the service's routes change, until the
+    /// connection to the stand-in ends.
     async fn follow_route_updates(&mut self, open_ports: &[PortKey]) -> io::Result<()> {
         self.choose_scrape_port().await?;
         for port in open_ports {
@@ -328,7 +329,7 @@ impl StandInSession {
             self.ports[index].listener.pause().await;
             let StandInPort { key, listener, .. } = self.ports.remove(index);
             if key.0 == Protocol::Tcp {
-                // Closing accepts the waiting clients, so that they count as failed calls.
+                // `close_listeners` accepts the queued clients, so that they count as failed calls.
                 listener::close_listeners([listener]).await;
             }
             self.channel.send(&Message::Close(key), None).await?;

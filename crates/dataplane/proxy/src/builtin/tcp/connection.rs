@@ -39,7 +39,7 @@ use crate::{
     lost_host_signs::is_host_unreachable,
 };
 
-/// Client of a connection.
+/// The client of a connection: its address, and whether it has passed access control.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::builtin) struct Caller {
     pub(in crate::builtin) address: SocketAddr,
@@ -86,7 +86,7 @@ pub(in crate::builtin) fn admit_private_client(
 
 /// Failure to connect a client to any endpoint.
 pub(in crate::builtin) struct ConnectFailure {
-    /// Endpoint for which the failed call counts.
+    /// The endpoint that was tried last. The failed call is counted against its instance.
     last_tried: Option<Arc<Upstream>>,
 }
 
@@ -201,7 +201,7 @@ pub(in crate::builtin) async fn connect_to_any_endpoint(
     Err(ConnectFailure { last_tried })
 }
 
-/// Connects to one endpoint and records the result in the pool; `unheard_max` as in
+/// Connects to one endpoint and records the result in the pool; `unheard_max` is passed to
 /// [`set_socket_options`].
 ///
 /// # Errors

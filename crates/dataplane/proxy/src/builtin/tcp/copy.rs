@@ -31,8 +31,8 @@ use crate::builtin::{
     upstream::{Upstream, wait_for_host_loss},
 };
 
-/// Time for the last data of an endpoint that has stopped reading to reach the client, before the
-/// reset.
+/// After a write to the endpoint fails, its remaining data gets this long to reach the client
+/// before the connection is reset.
 const FINAL_DATA_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time within which a working endpoint responds or closes after its client has given up.
 const ENDPOINT_REACTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ impl ByteCounters<'_> {
     }
 }
 
-/// Byte counters of a connection, to the endpoint and to the client.
+/// Returns the byte counters for both directions: to the endpoint, and to the client.
 pub(in crate::builtin) fn byte_counters<'a>(
     counts: &'a PortCounters,
     upstream: &'a Upstream,
@@ -160,8 +160,8 @@ pub(in crate::builtin) async fn copy_bidirectional(
         tokio::select! {
             biased;
             sent = &mut up => match sent {
-                // The endpoint may have sent the reason, such as a response to an upload that is
-                // too large.
+                // Keep relaying to the client: the endpoint may have sent an error, such as a
+                // response to an upload that is too large.
                 Err(CopyError::To(error)) => {
                     // Only a reset is a failure: a write after the endpoint's graceful close yields
                     // a broken pipe.
@@ -234,7 +234,7 @@ async fn copy_one_way(
 }
 
 /// Copies `left` bytes, or fewer if the sender closes its half earlier. Subtracts every byte that
-/// it reads, also if the write fails.
+/// it reads from `left`, even if the write fails.
 ///
 /// # Errors
 /// When either side fails.

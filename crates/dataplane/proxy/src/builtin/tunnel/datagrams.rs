@@ -30,11 +30,11 @@ use crate::{builtin::socket_options::set_socket_options, lock};
 /// Reserved length value that marks the end of a session instead of a datagram.
 const CLOSE_MARKER_LENGTH: u16 = u16::MAX;
 const HEADER_BYTES: usize = 6;
-/// Maximum size of the messages that wait for the stream.
+/// Maximum total size in bytes of the messages that are queued for sending on one stream.
 const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of replies that wait for the task of their session.
 const QUEUED_REPLIES_MAX: usize = 1024;
-/// Size of one read.
+/// Size in bytes of one read from the tunnel stream.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Client side of one session. Dropping it ends the session.
@@ -58,7 +58,8 @@ struct DatagramStream {
     next_number: AtomicU32,
     /// Whether new sessions need another stream.
     is_retired: AtomicBool,
-    /// Notified for each datagram of a session.
+    /// Notified whenever a session sends a datagram, which triggers the check for a blackholed
+    /// stream.
     sent: Notify,
 }
 
@@ -230,8 +231,8 @@ impl DatagramStream {
     }
 }
 
-/// Sends the queue and passes received messages to `deliver`, until the peer ends the stream or,
-/// after a write, this side `is_done`.
+/// Sends the messages in `queue`, and passes received ones to `deliver`. Ends when the peer ends
+/// the stream, or when `is_done` returns `true` after a write.
 pub(in crate::builtin) async fn exchange_messages(
     channel: &TlsChannel,
     queue: &MessageQueue,
@@ -257,7 +258,8 @@ pub(in crate::builtin) async fn exchange_messages(
             let mut rest = &bytes[..];
             while let Some((number, datagram)) = next_message(&mut rest) {
                 deliver(number, datagram);
-                // Lets evicted sessions close their sockets.
+                // Yield now and then, so that the tasks of evicted sessions can close their
+                // sockets.
                 coop::consume_budget().await;
             }
             bytes.drain(..bytes.len() - rest.len());

@@ -62,13 +62,13 @@ impl Tunnels {
     }
 }
 
-/// The connections of a guest's proxy to the members.
+/// Handle to the tunnel connections from a guest (an invited machine) to the cluster's hosts.
 #[derive(Debug, Clone)]
 pub struct GuestTunnels(pub(in crate::builtin) Arc<Tunnels>);
 
 impl GuestTunnels {
-    /// Closes idle connections before they start sending keep-alive probes. A burst may leave
-    /// hundreds.
+    /// Closes idle connections before they start sending keep-alive probes. A burst of clients may
+    /// leave hundreds of them.
     pub fn close_long_idle_connections(&self) {
         for pool in lock(&self.0.pools).values() {
             pool.close_older_than(IDLE_TIME_MAX);

@@ -156,7 +156,7 @@ impl SlotTable {
 }
 
 impl HandshakeSlot {
-    /// Records that the handshake is at this stage now.
+    /// Records the stage that the handshake has reached, and restarts its stall timeout.
     pub(in crate::builtin) fn set_stage(&mut self, stage: HandshakeStage) {
         let running = &mut lock(&self.slots.state).running;
         if let Some(entry) = running.remove(&self.key) {

@@ -99,7 +99,7 @@ pub(super) struct Tunnels {
     pools: Mutex<HashMap<SocketAddr, Arc<TunnelPool>>>,
     /// All open connections, so that key changes can be applied to them.
     channels: Mutex<Vec<Weak<TlsChannel>>>,
-    /// The passes (proofs of a gossip key) of each peer host, shared by all its connections.
+    /// The proofs of a gossip key that each peer host has sent, shared by all its connections.
     passes: Mutex<HashMap<Fingerprint, Weak<Mutex<Vec<GossipKeyProof>>>>>,
     pub(super) handshakes: Arc<HandshakeSlots>,
     /// Number of inbound connections that are idle between streams.
@@ -170,7 +170,7 @@ impl Tunnels {
         }
     }
 
-    /// Closes expired connections, and forgets closed ones.
+    /// Closes expired connections, and removes the entries of closed ones.
     pub(super) fn close_expired_connections(&self, now: Instant) {
         self.disconnect_expired_guests();
         lock(&self.pools)

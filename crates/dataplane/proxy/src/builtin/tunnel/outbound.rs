@@ -28,20 +28,20 @@ use crate::{
     lock,
 };
 
-/// Maximum idle time of a connection.
+/// Maximum time that an idle tunnel connection stays in the pool.
 pub(in crate::builtin) const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of idle connections to one host.
 const IDLE_CONNECTIONS_PER_HOST_MAX: usize = 512;
-/// Number of new connections that a stream tries. More than one, since an agent or proxy that is
-/// exiting closes those that it has just accepted.
+/// Maximum number of new connections on which to try to open one stream. More than one, since an
+/// agent or proxy that is exiting closes those that it has just accepted.
 const CONNECT_ATTEMPTS_MAX: usize = 3;
 /// Time for the server to end a stream that the client has closed.
 const STREAM_FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of bytes that the tunnel server can always forward without waiting for the instance to
 /// read: the smallest socket send buffer of Linux.
 const SERVER_SEND_BUFFER_BYTES: usize = 16 * 1024;
-/// Time after which unanswered data is checked for missing ACKs. Most responses arrive earlier, and
-/// so cost nothing.
+/// If a peer has not responded after this time, the connection is checked for missing TCP ACKs.
+/// Most responses arrive earlier, so the check rarely runs.
 const ACK_CHECK_DELAY: Duration = Duration::from_millis(200);
 /// When one connection to a host turns out to be closed, idle ones that were used within this time
 /// are still kept.
@@ -60,7 +60,7 @@ pub(in crate::builtin) struct TunnelStream {
     pool: Arc<TunnelPool>,
 }
 
-/// Connections to one host.
+/// Pool of the outbound tunnel connections to one host.
 #[derive(Debug)]
 pub(super) struct TunnelPool {
     /// Idle connections, with the most recently used one last.
@@ -118,7 +118,8 @@ impl Tunnels {
                     tokio::select! {
                         biased;
                         verdict = self.send_stream_request(&channel, StreamRequest { tag, gossip_port }) => verdict,
-                        // A firewall cannot have forgotten a connection that was just opened.
+                        // Check only pooled connections: a firewall still has its state for a new
+                        // one.
                         true = self.is_blackholed(&channel, &pool), if was_idle => {
                             // Reset the connection, so that the request cannot arrive late.
                             channel.force_close();
@@ -204,8 +205,8 @@ impl Tunnels {
         pool.handshakes.run(step_timeout, connecting).await
     }
 
-    /// Connects to a host, trying each key until the host accepts one. On return, the host's passes
-    /// (proofs of a gossip key) may not have been received yet.
+    /// Connects to a host, trying each key until the host accepts one. On return, the host's proofs
+    /// of a gossip key may not have been received yet.
     ///
     /// # Errors
     /// `PermissionDenied` if it accepts none.

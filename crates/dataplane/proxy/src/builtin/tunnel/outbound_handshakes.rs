@@ -17,9 +17,9 @@ use tokio::{
 
 use crate::lock;
 
-/// Maximum number of concurrent handshakes.
+/// Maximum number of concurrent outbound TLS handshakes with one host.
 pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 64;
-/// Maximum wait for the response to one handshake while others succeed.
+/// Maximum wait for the response to one handshake, even if other handshakes with the host succeed.
 const HANDSHAKE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]

@@ -1,14 +1,14 @@
 //! Authenticates the peer of each tunnel connection, when it is opened and after the keys change.
 //!
-//! After the TLS handshake the client sends its passes (proofs that it has a gossip key), and the
-//! server responds with its own, or with none to reject it. The client reads them after sending its
-//! first request, so they cost no round trip.
+//! After the TLS handshake the client sends its key proofs (which show that it has a gossip key),
+//! and the server responds with its own, or with none to reject it. The client reads them after
+//! sending its first request, so they cost no round trip.
 //!
-//! Passes belong to a host, not to a connection. After a key change, a client therefore opens just
-//! one new connection to each server. The passes exchanged on it revalidate all other connections
-//! between the two hosts. This works behind NAT, and another host at the same address cannot
-//! impersonate the peer. A peer without a host key can be revalidated only by connecting back to
-//! its address.
+//! Key proofs belong to a host, not to a connection. After a key change, a client therefore opens
+//! just one new connection to each server. The proofs exchanged on it revalidate all other
+//! connections between the two hosts. This works behind NAT, and another host at the same address
+//! cannot impersonate the peer. A peer without a host key can be revalidated only by connecting
+//! back to its address.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +37,7 @@ const REAUTH_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 4 } else { 
 const REAUTH_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const REAUTH_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Trust in a peer.
+/// Result of checking a tunnel peer's identity against the current keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PeerTrust {
     Valid,
@@ -58,7 +58,7 @@ impl Tunnels {
             {
                 return PeerTrust::Expelled;
             }
-            // The connection carries no data before its passes are checked.
+            // The connection carries no data before its key proofs are checked.
             PeerIdentity::Unproven(_) => true,
             PeerIdentity::Host(host, passes) => keyring.accepts_key_proofs(*host, &lock(passes)),
             PeerIdentity::Guest(guest) if self.guest_key(*guest).is_none() => {
@@ -82,8 +82,8 @@ impl Tunnels {
         lock(&self.settings).trust.expelled.contains(&host)
     }
 
-    /// Returns the key with which this host makes its pass (proof of identity) for a guest; `None`
-    /// if the guest's invitation is not valid.
+    /// Returns the key with which this host proves its identity to a guest; `None` if the guest's
+    /// invitation is not valid.
     fn guest_key(&self, guest: Fingerprint) -> Option<TunnelKey> {
         unexpired_guest_access(&lock(&self.settings), guest).map(|access| access.key.clone())
     }
@@ -110,7 +110,7 @@ impl Tunnels {
         }
     }
 
-    /// Checks the client of a new connection, and registers the connection.
+    /// Verifies the key proofs of a new connection's client, and registers the connection.
     ///
     /// # Errors
     /// `PermissionDenied` if the client is not trusted. Any other if the connection fails.
@@ -122,7 +122,7 @@ impl Tunnels {
             Ok(true) => self.send_key_proofs(&channel).await?,
             Ok(false) => {}
             Err(error) => {
-                // Reject the client with an empty list of passes, and close gracefully. Closing
+                // Reject the client with an empty list of key proofs, and close gracefully. Closing
                 // with unread data would send a reset, and the client would retry in vain.
                 let _ = channel.write(&[0]).await;
                 while let Ok(1..) = channel.read(&mut [0; 64]).await {}
@@ -132,7 +132,7 @@ impl Tunnels {
         self.register(channel)
     }
 
-    /// Sends this host's passes (proofs of a gossip key), preceded by their count.
+    /// Sends this host's proofs of a gossip key, preceded by their count.
     pub(super) async fn send_key_proofs(&self, channel: &TlsChannel) -> io::Result<()> {
         let identity = lock(&channel.peer).identity.clone();
         let passes = self.keyring().map(|keyring| match identity {
@@ -145,8 +145,8 @@ impl Tunnels {
         channel.write(&bytes).await
     }
 
-    /// Reads and verifies the peer's passes (proofs of a gossip key), if they have not been read
-    /// yet. Returns whether it read them.
+    /// Reads and verifies the peer's proofs of a gossip key, if they have not been read yet.
+    /// Returns whether it read them.
     ///
     /// # Errors
     /// `PermissionDenied` if the peer is not trusted, or refuses this host. Any other if the
@@ -179,7 +179,7 @@ impl Tunnels {
         Ok(true)
     }
 
-    /// Replaces the stored passes (proofs of a gossip key) of a host, for all its connections.
+    /// Replaces a host's stored proofs of a gossip key, for all its connections.
     fn replace_key_proofs(
         &self,
         host: Fingerprint,
@@ -272,8 +272,8 @@ impl Tunnels {
         invalid.iter().for_each(|channel| channel.force_close());
     }
 
-    /// Makes a connection only to exchange passes. Returns the identity that the host at `address`
-    /// has proved.
+    /// Makes a connection only to exchange key proofs. Returns the identity that the host at
+    /// `address` has proved.
     async fn probe_identity(&self, address: SocketAddr) -> io::Result<PeerIdentity> {
         let queue = HandshakeQueue::new();
         let channel = self.connect(address, &queue, REAUTH_TIMEOUT).await?;

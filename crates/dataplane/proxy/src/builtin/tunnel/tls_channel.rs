@@ -29,9 +29,9 @@ use crate::{
 
 /// Maximum length of the data in a frame.
 const FRAME_DATA_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of bytes that one system call reads from the socket, and of data that one writes
-/// to it. Large, because each call costs extra work in the TCP stack of both hosts: for an ACK, or
-/// for a final partial segment.
+/// Maximum number of bytes that one system call reads from the socket. Also the maximum payload of
+/// one write. Large, because each call costs extra work in the TCP stack of both hosts: for an ACK,
+/// or for a final partial segment.
 pub(in crate::builtin) const BYTES_PER_SYSCALL_MAX: usize = 4 * FRAME_DATA_BYTES_MAX;
 const FRAMES_PER_SYSCALL: usize = BYTES_PER_SYSCALL_MAX / FRAME_DATA_BYTES_MAX;
 /// Minimum size of a read from the socket.
@@ -64,10 +64,10 @@ pub(in crate::builtin) struct TlsChannel {
     pub(in crate::builtin) has_custom_options: AtomicBool,
 }
 
-/// The other side of a connection.
+/// The proxy at the other end of a tunnel connection.
 #[derive(Debug, Clone)]
 pub(in crate::builtin) struct Peer {
-    /// Address at which its host accepts tunnels. The port of a client is 0 until its first
+    /// Address at which the peer's host accepts tunnels. The port of a client is 0 until its first
     /// request.
     pub(in crate::builtin) address: SocketAddr,
     /// Whether the peer is the side that accepted the connection.
@@ -80,9 +80,9 @@ pub(in crate::builtin) struct Peer {
 pub(super) enum PeerIdentity {
     /// The key pair derived from a gossip key, which all hosts share.
     Shared(Fingerprint),
-    /// A host key whose passes (proofs of a gossip key) have not arrived yet.
+    /// A host key whose proofs of a gossip key have not arrived yet.
     Unproven(Fingerprint),
-    /// A host key, with the passes (proofs of a gossip key) from the host's latest connection.
+    /// A host key, with the proofs of a gossip key from the host's latest connection.
     Host(Fingerprint, SharedKeyProofs),
     /// The key of a guest (an invited machine that is not a member). It needs no gossip key.
     Guest(Fingerprint),
@@ -294,7 +294,8 @@ impl TlsChannel {
         lock(&self.state).is_aborted
     }
 
-    /// Makes the connection fail in the task that uses it.
+    /// Shuts the socket down from another task, so that the task that uses the connection gets an
+    /// error.
     pub(super) fn force_close(&self) {
         self.abort();
         // Errors only mean that the connection has already failed.
@@ -389,8 +390,8 @@ impl ChannelState {
         Ok(filled)
     }
 
-    /// Sends a signal, unless this side has ended the stream: the peer may have closed its socket
-    /// by now.
+    /// Sends a control frame, unless this side has ended the stream: the peer may have closed its
+    /// socket by now.
     fn send_control_frame(&mut self, signal: ControlFrame, tcp: &TcpStream) -> io::Result<()> {
         match self.has_sent_end {
             true => Ok(()),
@@ -425,8 +426,8 @@ impl ChannelState {
 }
 
 impl FrameReader {
-    /// Decodes a header or data from `plain`. Returns the numbers of bytes consumed, and of those
-    /// copied to `buffer`.
+    /// Decodes a frame header or frame data from `plain`. Returns how many bytes it has consumed,
+    /// and how many it has copied to `buffer`.
     fn read(&mut self, plain: &[u8], buffer: &mut [u8]) -> (usize, usize) {
         if self.data_bytes > 0 {
             let count = self.data_bytes.min(plain.len()).min(buffer.len());

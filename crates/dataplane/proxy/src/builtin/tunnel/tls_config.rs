@@ -1,8 +1,8 @@
 //! TLS settings by which two proxies prove to each other who they are. The handshake selects one of
 //! two protocols:
 //!
-//! - [`ALPN_HOST_KEY`]: each side authenticates with its own host key, and then sends its passes
-//!   (proofs of a gossip key): see [`super::peer_trust`].
+//! - [`ALPN_HOST_KEY`]: each side authenticates with its own host key, and then sends its proofs of
+//!   a gossip key: see [`super::peer_trust`].
 //! - [`ALPN_SHARED_KEY`], if one side has no host key, as in version 0.3.0. A key pair is derived
 //!   from each gossip key, the same on all hosts. The client selects a pair by the TLS server name,
 //!   and both sides authenticate with it.
@@ -23,18 +23,19 @@ use rustls::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Names of the protocols, for ALPN.
+/// ALPN names of the two tunnel protocols: with host keys, and with shared keys.
 pub(super) const ALPN_HOST_KEY: &[u8] = b"sidecar-tunnel/2";
 const ALPN_SHARED_KEY: &[u8] = b"sidecar-tunnel/1";
-/// Hint of a server with a host key: the name `CN=host` in DER.
+/// Hint by which a server asks for the client's host key: the CA name `CN=host` in DER, sent in the
+/// certificate request.
 const HOST_KEY_HINT_DER: &[u8] = b"\x30\x0f\x31\x0d\x30\x0b\x06\x03\x55\x04\x03\x0c\x04host";
 
-/// TLS settings for the valid keys.
+/// The TLS client and server configurations for this host's key and the valid gossip keys.
 #[derive(Debug)]
 pub(in crate::builtin) struct Keyring {
     keys: Vec<TunnelKey>,
     pairs: Arc<ServerKeyResolver>,
-    /// Settings for each shared pair, the preferred one first.
+    /// TLS client configuration for each shared key pair, the preferred one first.
     clients: Vec<(ServerName<'static>, Arc<ClientConfig>)>,
     server: Arc<ServerConfig>,
 }
@@ -101,12 +102,12 @@ impl Keyring {
         server.map(Into::into).map_err(io::Error::other)
     }
 
-    /// Returns this host's passes: one proof for each valid gossip key.
+    /// Returns one proof for each valid gossip key, which shows that this host has it.
     pub(super) fn key_proofs(&self) -> Vec<GossipKeyProof> {
         self.key_proofs_for(&self.keys)
     }
 
-    /// Returns this host's passes (proofs of possession) for `keys`.
+    /// Returns this host's proofs of possession for `keys`; none if it has no host key.
     pub(super) fn key_proofs_for(&self, keys: &[TunnelKey]) -> Vec<GossipKeyProof> {
         let Some(host) = &self.pairs.host else {
             return Vec::new();
@@ -115,7 +116,7 @@ impl Keyring {
         keys.iter().map(pass).collect()
     }
 
-    /// Returns whether one of a host's passes proves a valid gossip key.
+    /// Returns whether one of the proofs in `passes` shows that `host` has a valid gossip key.
     pub(super) fn accepts_key_proofs(&self, host: Fingerprint, passes: &[GossipKeyProof]) -> bool {
         self.keys
             .iter()

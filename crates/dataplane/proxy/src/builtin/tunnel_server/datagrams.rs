@@ -23,7 +23,7 @@ use crate::builtin::{
     upstream::Upstream,
 };
 
-/// Server side of one session.
+/// The UDP socket through which the tunnel server relays one session to an instance.
 #[derive(Debug)]
 struct InstanceSocket {
     destination: routes::Destination,

@@ -34,11 +34,12 @@ use crate::lock;
 
 /// First byte of a TLS connection: the handshake record type. No gossip stream begins with it.
 const TLS_HANDSHAKE_RECORD_TYPE: u8 = 0x16;
-/// Time limit of a handshake.
+/// Time limit for an inbound TLS handshake, and then for the first stream request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lower bound for the length of a TLS ClientHello.
 const CLIENT_HELLO_BYTES_MIN: usize = 64;
-/// Maximum idle time of a connection; longer than that of the client, which should close it.
+/// Maximum idle time of an inbound tunnel connection. Longer than the client's limit, so that the
+/// client closes first.
 const IDLE_TIME_MAX: Duration = outbound::IDLE_TIME_MAX.saturating_add(Duration::from_secs(60));
 
 /// Passes connections that arrive at the gossip port to the built-in proxy's tunnel server.
@@ -134,7 +135,7 @@ async fn accept_tls_channel(
     }
 }
 
-/// Serves one stream after the other.
+/// Serves the streams of one tunnel connection, one after the other.
 async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()> {
     let tunnels = &shared.tunnels;
     // The first request follows the handshake at once.
@@ -197,7 +198,7 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
         let permit = acquire_client_permit(destination.address, shared).await;
         let instance = match (destination.tunnel, protocol) {
             // A stream of UDP sessions is forwarded like any other. Boxed, as in
-            // `connection::dial`.
+            // `connection::dial_endpoint`.
             (Some(tunnel), _) => {
                 let opening =
                     shared

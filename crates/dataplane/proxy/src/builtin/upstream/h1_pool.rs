@@ -51,7 +51,7 @@ impl Drop for ConnectionAuth {
     }
 }
 
-/// Idle timeout of an endpoint in seconds, if it announces one.
+/// Idle timeout in seconds from an endpoint's Keep-Alive header, if it sent one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::builtin) struct KeepAlive(pub(in crate::builtin) Option<u64>);
 
@@ -131,7 +131,8 @@ impl H1Pool {
         }
     }
 
-    /// Adds a connection after the end of its response.
+    /// Returns a connection to the pool after its response. Closes it instead if the pool is full
+    /// or the endpoint has left the routes.
     pub(in crate::builtin) fn put(
         &self,
         stream: ProxyStream,

@@ -23,7 +23,7 @@ use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
 use super::Upstream;
 use crate::{builtin::limits::client_capacity::ClientCapacity, lock};
 
-/// Maximum idle time of a connection.
+/// Maximum idle time of an HTTP/2 connection to an endpoint while its client is connected.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum idle time of a connection after its client has disconnected. A firewall may have dropped
 /// its state for an older one, and a request that is lost that way often cannot be retried.
@@ -73,13 +73,13 @@ struct H2PoolState {
 #[derive(Debug)]
 struct H2Connection {
     sender: SendRequest<Bytes>,
-    /// Requests in flight.
+    /// Number of requests in flight on this connection.
     requests: Arc<AtomicUsize>,
     client: Weak<ConnectionOwner>,
     used: Instant,
 }
 
-/// Result of a lookup that makes a new connection unnecessary.
+/// Result of a pool lookup when no new HTTP/2 connection has to be opened.
 pub(in crate::builtin) enum PoolLookup {
     /// An open connection has capacity for the request.
     Stream(ReservedStream),
@@ -175,7 +175,8 @@ impl H2Pool {
         Some(PoolLookup::Stream(link.reserve_stream(now)))
     }
 
-    /// Closes the connections to new requests. Requests in flight are completed.
+    /// Removes all connections from the pool, so that they get no new requests. Requests in flight
+    /// are completed.
     pub(in crate::builtin) fn close(&self) {
         let links = std::mem::take(&mut lock(&self.state).links);
         drop(links);

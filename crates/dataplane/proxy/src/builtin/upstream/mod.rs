@@ -35,7 +35,7 @@ const LATENCY_SMOOTHING_DIVISOR: u64 = 8;
 /// Half-life of the average latency without a sample, so that a slow endpoint is tried again.
 const LATENCY_HALF_LIFE: Duration = Duration::from_secs(2);
 
-/// Endpoint with its state.
+/// One endpoint of a route, with its counters, latency and pooled connections.
 #[derive(Debug)]
 pub(super) struct Upstream {
     pub(super) destination: Destination,
@@ -70,7 +70,7 @@ pub(super) struct Upstream {
     pub(super) got_close_key: CancelFlag,
     latency: LatencyAverage,
     created: Instant,
-    /// Time of the last sign of life, in milliseconds after the creation.
+    /// Time of the last accepted connection or response, in milliseconds after `created`.
     heard_millis: AtomicU64,
     /// Set when the endpoint has left the routes.
     pub(super) retired: CancelFlag,
@@ -179,16 +179,16 @@ impl Upstream {
         self.created + Duration::from_millis(self.heard_millis.load(Relaxed))
     }
 
-    /// Records the head of a response.
+    /// Records a response's status, and the time `after` which its head arrived.
     pub(super) fn record_response(&self, status: u16, after: Duration, now: Instant) {
         self.record_contact(now);
         self.requests.record_response(status, after);
         self.latency.record(after, now);
     }
 
-    /// Expected duration of the next request, for comparison with an endpoint of another weight:
-    /// the latency, multiplied by the number of requests in flight and this one. The weight is
-    /// relative to the heaviest endpoint.
+    /// Estimates how long the next request would take, to compare endpoints: the average latency
+    /// times one more than the requests in flight. Those are divided by `relative_weight`, the
+    /// endpoint's weight relative to the heaviest one.
     pub(super) fn load_cost(&self, relative_weight: f64, now: Instant) -> f64 {
         let waiting = self.open.load(Relaxed) as f64 / relative_weight;
         (waiting + 1.0) * self.latency.decayed_micros(now) as f64

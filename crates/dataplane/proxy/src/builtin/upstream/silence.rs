@@ -57,7 +57,8 @@ struct Outage {
 }
 
 impl Reachability {
-    /// Applies the state that the routes declare for the endpoint.
+    /// Applies what the routes say about the endpoint: whether its host is unresponsive, and
+    /// whether its service has primary and standby roles.
     pub(in crate::builtin) fn apply_route_state(
         &self,
         is_silent: bool,
@@ -103,7 +104,7 @@ impl Reachability {
         }
     }
 
-    /// Records an attempt without an answer. Returns the beginning of the outage.
+    /// Records a connection attempt that got no response. Returns when the current outage began.
     pub(in crate::builtin) fn record_outage(&self, last_contact: Instant, now: Instant) -> Instant {
         let mut outage = lock(&self.outage);
         let lasting = outage

@@ -30,7 +30,7 @@ const TIME_WAIT_PERIOD: Duration = Duration::from_secs(60);
 /// used. Its search for a free port gets slow beyond half of the range. Up to four times this share
 /// can be in TIME_WAIT at once: two periods, each for local clients and for tunnels.
 const KERNEL_CHOSEN_PORTS_DIVISOR: usize = 8;
-/// Number of ports that a connection tries before the system chooses one.
+/// Number of source ports that a connection tries to bind before it lets the kernel pick one.
 const BIND_ATTEMPTS_MAX: usize = 8;
 
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ pub(in crate::builtin) struct SourcePorts(Mutex<SourcePortState>);
 #[derive(Debug, Default)]
 struct SourcePortState {
     period: Option<PortUsagePeriod>,
-    /// Position in [`PortRange::explicit_source_ports`].
+    /// Index in [`PortRange::explicit_source_ports`] of the source port that was tried last.
     next: usize,
 }
 
@@ -54,7 +54,8 @@ struct PortUsagePeriod {
 }
 
 impl SourcePorts {
-    /// Connects a socket that `create` returns with its destination.
+    /// Connects to an instance, binding a source port explicitly if ports are scarce. `create`
+    /// returns a new socket and the address to connect it to.
     pub(in crate::builtin) async fn connect(
         &self,
         range: &PortRange,

@@ -25,13 +25,13 @@ pub const BUCKET_BOUNDS_MICROS: [u64; 14] = [
 pub struct PlaneStatus {
     /// Process ID of the data plane; `None` while it is unknown.
     pub process: Option<u32>,
-    /// Ports by ServicePort.
+    /// Status of each TCP port, by ServicePort.
     #[serde(skip)]
     pub ports: PortMap<PortStatus>,
-    /// UDP ports by ServicePort. A connection is a session here.
+    /// Status of each UDP port, by ServicePort. Its connection counters count sessions.
     #[serde(skip)]
     pub udp: PortMap<PortStatus>,
-    /// Ports of stand-ins.
+    /// Status of the ports that stand-in containers have passed to the proxy.
     pub stand_ins: StandInsStatus,
     /// Version number of the routes in force.
     pub routes: u64,
@@ -48,7 +48,7 @@ pub struct PlaneStatus {
     pub access_lines_dropped: u64,
     /// Panics in the process of the data plane.
     pub panics: u64,
-    /// Tunnels; `None` without a gossip key.
+    /// Status of the TLS tunnels to and from other hosts; `None` without a gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tunnels: Option<TunnelStatus>,
 }
@@ -69,7 +69,7 @@ pub struct StandInsStatus {
 pub struct StandInStatus {
     /// Name of the service, such as `shop/db`.
     pub service: String,
-    /// Ports whose sockets the proxy has.
+    /// Status of each port whose socket a stand-in has passed to the proxy.
     pub ports: Vec<(PortKey, PortStatus)>,
 }
 
@@ -86,25 +86,25 @@ pub struct TunnelStatus {
     pub rejected_total: u64,
     /// Incoming handshakes that were evicted to free a slot for others.
     pub handshakes_refused: u64,
-    /// Streams open now.
+    /// Number of streams from other hosts that are open now.
     pub streams_open: u64,
-    /// Streams requested.
+    /// Number of streams that other hosts have requested.
     pub streams_total: u64,
     /// Streams refused: this host does not announce the instance, or cannot connect to it.
     pub streams_refused: u64,
-    /// Bytes of streams to instances.
+    /// Bytes relayed from tunnel streams to this host's instances.
     pub to_instances_bytes: u64,
-    /// Bytes of streams back to other hosts.
+    /// Bytes relayed from this host's instances back through tunnel streams.
     pub to_hosts_bytes: u64,
     /// Hosts that have recently rejected a handshake, with the reason.
     pub failures: BTreeMap<SocketAddr, String>,
-    /// TCP ports of instances whose streams have carried data.
+    /// Addresses of the local instances' TCP ports that have exchanged data through a tunnel.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub called: Vec<SocketAddr>,
 }
 
 impl PlaneStatus {
-    /// Ports of one protocol.
+    /// Returns the statuses of the TCP ports or of the UDP ports.
     pub fn ports_of_protocol(&self, protocol: Protocol) -> &PortMap<PortStatus> {
         match protocol {
             Protocol::Tcp => &self.ports,
@@ -220,7 +220,7 @@ pub struct PortStatus {
     pub to_endpoints_bytes: u64,
     /// Bytes from endpoints to clients.
     pub to_clients_bytes: u64,
-    /// Requests, in http and ws mode.
+    /// Number of requests received, in http and ws mode.
     pub requests_total: u64,
     /// Retries: requests sent to another endpoint, or again to the same one.
     pub retries_total: u64,
@@ -288,7 +288,7 @@ pub struct EndpointStatus {
     pub tunnel: Option<TunneledPort>,
     /// Connections open now, those being opened included; in http and ws mode requests in flight.
     pub connections_open: u64,
-    /// Established connections.
+    /// Total number of connections that were established to the endpoint.
     pub connections_total: u64,
     /// Failed attempts to connect.
     pub connect_failures: u64,
@@ -297,10 +297,10 @@ pub struct EndpointStatus {
     /// Number of times that the endpoint was ejected.
     #[serde(default)]
     pub ejections: u64,
-    /// Bytes sent to it.
+    /// Bytes sent to the endpoint.
     #[serde(default)]
     pub sent_bytes: u64,
-    /// Bytes received from it.
+    /// Bytes received from the endpoint.
     #[serde(default)]
     pub received_bytes: u64,
     /// Request metrics; `None` in tcp mode.
@@ -328,7 +328,7 @@ pub struct RequestStatus {
     /// Histogram of the time from the selection of the endpoint to the response head: one count for
     /// each of [`BUCKET_BOUNDS_MICROS`] and one for all longer times; not cumulative.
     pub buckets: [u64; BUCKET_BOUNDS_MICROS.len() + 1],
-    /// Sum of these times, in microseconds.
+    /// Sum of all response times in `buckets`, in microseconds.
     pub sum_micros: u64,
 }
 
@@ -349,22 +349,22 @@ pub enum ListenState {
 pub enum ListenError {
     /// The address and port are taken.
     InUse {
-        /// Requested address.
+        /// Address on which the proxy tried to listen.
         address: SocketAddr,
     },
     /// The process lacks the permission.
     NotPermitted {
-        /// Requested address.
+        /// Address on which the proxy tried to listen.
         address: SocketAddr,
     },
     /// No interface of this host has the address.
     NoSuchAddress {
-        /// Requested address.
+        /// Address on which the proxy tried to listen.
         address: SocketAddr,
     },
     /// Any other error.
     Other {
-        /// Requested address.
+        /// Address on which the proxy tried to listen.
         address: SocketAddr,
         /// Error message of the system.
         reason: String,

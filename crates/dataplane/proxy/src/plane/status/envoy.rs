@@ -27,7 +27,7 @@ pub struct EnvoyStatus {
     pub resources: BTreeMap<&'static str, usize>,
     /// Open streams, one for each Envoy.
     pub streams: Vec<StreamStatus>,
-    /// Number of streams that were rejected because of the limit.
+    /// Number of streams that were rejected because too many were open.
     pub streams_refused: u64,
     /// Resources that at least one Envoy rejects, at most 1,024 of them.
     pub rejected: Vec<RejectedStatus>,
@@ -56,13 +56,13 @@ impl EnvoyStatus {
     }
 }
 
-/// An open stream.
+/// Status of one Envoy's open xDS stream.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct StreamStatus {
     /// Node ID of the Envoy; empty until it has sent one.
     pub node: String,
-    /// `sotw` or `delta`.
+    /// Variant of the xDS protocol: `sotw` (state of the world) or `delta`.
     #[serde(skip_deserializing)]
     pub protocol: &'static str,
     /// Whether the Envoy has received all current resources.
@@ -72,15 +72,16 @@ pub struct StreamStatus {
     pub held: BTreeMap<&'static str, usize>,
 }
 
-/// A rejected resource.
+/// An xDS resource that at least one Envoy has rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RejectedStatus {
-    /// `cluster`, `endpoints` or `listener`.
+    /// Type of the resource: `cluster`, `endpoints` or `listener`.
     pub kind: String,
-    /// `<service>:<ServicePort>`, followed by `:grpc` if it is for gRPC requests only.
+    /// Name of the resource: `<service>:<ServicePort>`, followed by `:grpc` if it is for gRPC
+    /// requests only.
     pub name: String,
-    /// Reason, as an error message from Envoy.
+    /// Envoy's error message for the rejection.
     pub words: String,
-    /// Nodes that reject it.
+    /// Node IDs of the Envoys that reject the resource.
     pub nodes: BTreeSet<String>,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct HaproxyStatus {
-    /// `classic` or `runtime`.
+    /// How the agent controls HAProxy: `classic` or `runtime`.
     #[serde(skip_deserializing)]
     pub mode: &'static str,
     /// Whether HAProxy runs the newest configuration.
@@ -27,8 +27,8 @@ pub struct HaproxyStatus {
     pub reloads: u64,
     /// Number of restarts after HAProxy was found dead.
     pub revivals: u64,
-    /// Differences from the expected state that were found and repaired, such as manual changes;
-    /// runtime mode.
+    /// Differences from the expected state that were found and repaired, such as manual changes.
+    /// Counted only in runtime mode.
     pub repairs: u64,
     /// Number of failures by step.
     #[serde(skip_deserializing)]

@@ -33,7 +33,7 @@ pub struct KernelStatus {
     pub transactions: u64,
     /// Batches of changes that the kernel rejected.
     pub failures: u64,
-    /// Number of times that the programs were found detached.
+    /// Number of times that the BPF programs were found detached.
     pub repairs: u64,
     /// Duration of the last change, from the route to the kernel's acknowledgement, in microseconds.
     #[serde(
@@ -51,7 +51,7 @@ pub struct KernelStatus {
     )]
     #[schemars(with = "u64")]
     pub apply_total: Duration,
-    /// Number of dead endpoints: their connections are closed.
+    /// Number of dead endpoints whose connections the agent closes.
     pub dead_endpoints: usize,
     /// Services in tcp mode that the built-in proxy serves instead, by ServicePort, with the reason.
     pub left_to_builtin: Arc<BTreeMap<u16, String>>,
@@ -100,7 +100,7 @@ pub enum Mechanism {
     /// No programs are attached.
     #[default]
     None,
-    /// BPF programs that replace the address when a program connects.
+    /// BPF programs that rewrite the destination address when a process calls `connect`.
     Sockets,
 }
 
@@ -117,7 +117,7 @@ pub struct KernelPort {
     /// Whether the kernel serves only clients on the host itself. Containers may be unable to reach
     /// an endpoint directly, so the built-in proxy serves them.
     pub host_only: bool,
-    /// Destinations of its connections, ordered by address.
+    /// Endpoints to which the port's connections go, ordered by address.
     pub endpoints: Vec<KernelEndpoint>,
 }
 

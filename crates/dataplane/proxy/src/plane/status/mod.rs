@@ -14,13 +14,13 @@ use crate::traffic::Traffic;
 /// Status of one kind of data plane.
 #[derive(Debug, Clone)]
 pub enum PlaneDetail {
-    /// The built-in proxy.
+    /// Status of the built-in proxy.
     Builtin(Arc<builtin::PlaneStatus>),
-    /// The BPF programs.
+    /// Status of the kernel (BPF) data plane.
     Kernel(Arc<kernel::KernelStatus>),
-    /// HAProxy.
+    /// Status of the HAProxy data plane.
     Haproxy(Arc<haproxy::HaproxyStatus>),
-    /// The xDS server.
+    /// Status of the xDS server that configures Envoy.
     Envoy(Arc<envoy::EnvoyStatus>),
 }
 

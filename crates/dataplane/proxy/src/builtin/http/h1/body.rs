@@ -22,9 +22,9 @@ use crate::builtin::tcp::copy::{self, CopyError};
 pub(super) struct BodyRelay {
     left: RemainingBody,
     encoding: BodyEncoding,
-    /// Bytes of data so far, without framing.
+    /// Number of body bytes relayed so far, without the chunk framing.
     pub(super) data_bytes: u64,
-    /// Trailers that were received and not written.
+    /// Trailers of a chunked body that was relayed without framing: see [`Self::trailers`].
     trailers: Vec<u8>,
 }
 
@@ -96,7 +96,7 @@ impl BodyRelay {
         Ok(())
     }
 
-    /// Like [`Self::advance`], but waits for input if there is none.
+    /// Like [`Self::move_buffered_bytes`], but waits for input if there is none.
     pub(super) fn poll_advance(
         &mut self,
         cx: &mut Context<'_>,
@@ -112,8 +112,8 @@ impl BodyRelay {
         )
     }
 
-    /// Relays the body to its end, after the bytes in `out`, which is empty then. Calls `on_sent`
-    /// with the length of each part.
+    /// Sends the bytes in `out`, and then relays the rest of the body, which leaves `out` empty.
+    /// Calls `on_sent` with the length of each part that it has sent.
     ///
     /// # Errors
     /// When reading or writing the body fails.
@@ -178,7 +178,7 @@ impl BodyRelay {
         }
     }
 
-    /// Trailers, for a receiver that gets them separately.
+    /// Returns the parsed trailers, for an HTTP/2 client, which gets them in a separate frame.
     pub(super) fn trailers(&self) -> Vec<httparse::Header<'_>> {
         parse_trailers(&self.trailers)
     }

@@ -128,7 +128,7 @@ fn has_connection_auth(fields: &HeaderMap) -> bool {
     credentials.any(|value| authenticates_connection(value.as_bytes()))
 }
 
-/// Writes the head for an endpoint. Returns the encoding of the body.
+/// Encodes an HTTP/2 request head as HTTP/1.1 into `out`. Returns the encoding for the body.
 fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> BodyEncoding {
     let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
     for part in [head.method.as_str(), " ", path, " HTTP/1.1\r\n"] {
@@ -192,7 +192,7 @@ async fn send_body(
     Ok(())
 }
 
-/// Converts a head to HTTP/2, with the connection-specific fields still in it.
+/// Converts an HTTP/1.1 response head for an HTTP/2 client. Hop-by-hop fields are removed later.
 fn to_http2(head: &ParsedHead<'_>) -> response::Parts {
     let mut parts = Response::new(()).into_parts().0;
     parts.status = StatusCode::from_u16(head.status).unwrap_or(StatusCode::BAD_GATEWAY);
@@ -223,7 +223,7 @@ fn append_header(fields: &mut HeaderMap, field: &httparse::Header<'_>) {
     }
 }
 
-/// Body of a response, without its framing.
+/// Reads an HTTP/1.1 response body and strips its framing, for an HTTP/2 client.
 struct ResponseBody<'a> {
     from: Reader<'a>,
     relay: BodyRelay,

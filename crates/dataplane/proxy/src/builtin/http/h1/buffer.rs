@@ -36,7 +36,7 @@ struct SpareBuffers {
 /// Read buffer: bytes received from a connection and not consumed yet.
 #[derive(Debug, Default)]
 pub(super) struct ReadBuffer {
-    /// Zero-length while no buffer is checked out from the pool.
+    /// Storage from the thread-local pool; zero-length while there are no unconsumed bytes.
     buffer: Box<[u8]>,
     start: usize,
     end: usize,

@@ -16,13 +16,14 @@ const TRAILER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of trailer fields.
 const TRAILER_FIELDS_MAX: usize = 100;
 
-/// Maximum length of the name and value of a short trailer, in bytes.
+/// Maximum length in bytes of a trailer's name and value in
+/// [`BodyEncoding::ChunksWithShortTrailers`].
 const SHORT_TRAILER_BYTES_MAX: usize = 4000;
 
 /// Encoding in which a body is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BodyEncoding {
-    /// In chunks, with the trailers.
+    /// Chunked transfer encoding, with the trailers.
     Chunks,
     /// Like `Chunks`, but without long trailers, for a client that has not sent `TE: trailers`.
     /// Every chunked decoder has to parse trailers, but curl fails on a line of 4 KiB.
@@ -73,7 +74,7 @@ pub(super) struct ChunkedDecoder {
     state: ChunkState,
     extensions: usize,
     trailers: Vec<u8>,
-    /// Bytes of data so far.
+    /// Number of body bytes decoded so far, without the chunk framing.
     pub(super) data_bytes: u64,
 }
 
@@ -82,10 +83,10 @@ enum ChunkState {
     /// Before the first digit of a size.
     Start,
     Size(u64),
-    /// Blanks between a size and the rest of the line.
+    /// In the whitespace after a chunk size.
     AfterSize(u64),
     Extension(u64),
-    /// After the carriage return of a line with a size.
+    /// After the CR of a chunk-size line, expecting its LF.
     SizeEnd(u64),
     Data(u64),
     DataReturn,
@@ -109,7 +110,8 @@ impl ChunkedDecoder {
         self.state == ChunkState::Over
     }
 
-    /// Trailers as received, of a complete body that was written in [`BodyEncoding::Plain`].
+    /// Returns the raw trailers. They are kept only for a complete body that was written in
+    /// [`BodyEncoding::Plain`].
     pub(super) fn into_trailers(self) -> Vec<u8> {
         self.trailers
     }
@@ -217,7 +219,7 @@ impl ChunkedDecoder {
                     _ => ChunkState::Trailers,
                 }
             }
-            // `advance` handles these states itself, not byte by byte.
+            // `decode` handles these states itself, not byte by byte.
             ChunkState::Data(_) | ChunkState::Over => self.state,
         })
     }
@@ -268,7 +270,7 @@ fn hex_digit_value(byte: u8) -> Option<u64> {
     char::from(byte).to_digit(16).map(u64::from)
 }
 
-/// Fields of trailers that were validated before.
+/// Parses trailers that the decoder has validated, and returns the fields that may be forwarded.
 pub(super) fn parse_trailers(trailers: &[u8]) -> Vec<httparse::Header<'_>> {
     let mut room = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
     match httparse::parse_headers(trailers, &mut room) {

@@ -1,5 +1,4 @@
-//! The client's side of an exchange over HTTP/1.1. Its requests go to endpoints in the same
-//! version.
+//! The client's side of an exchange over HTTP/1.1. Its requests go to endpoints over HTTP/1.1 too.
 //!
 //! If a request and its response each arrive in one read, they take a fast path. The futures of all
 //! other paths are boxed.
@@ -99,7 +98,7 @@ impl ClientConnection<'_> {
     }
 }
 
-/// Client that waits for a response.
+/// An HTTP/1.1 client during one request: the side to which the response is written.
 struct H1Client<'a> {
     to: Writer<'a>,
     address: &'a SocketAddr,
@@ -114,8 +113,8 @@ struct H1Client<'a> {
 }
 
 struct H1Request<'a> {
-    /// Holds the start of the request for the endpoint, and is then reused for the response to the
-    /// client.
+    /// Buffer that holds the start of the request for the endpoint, and is then reused for the
+    /// response to the client.
     out: WriteBuffer,
     rest: RequestRemainder<'a>,
 }

@@ -30,7 +30,7 @@ pub(super) struct H1Endpoint<'a> {
     attempt: &'a Attempt<'a>,
     progress: &'a UploadProgress,
     pub(super) from: Reader<'a>,
-    /// Beginning of the request, until the head of the final response has arrived.
+    /// Buffer with the start of the request. The head of the final response may overwrite it.
     pub(super) out: &'a mut Vec<u8>,
     /// Number of bytes of `out` that were sent.
     sent: usize,
@@ -40,7 +40,8 @@ pub(super) struct H1Endpoint<'a> {
 }
 
 impl<'a> H1Endpoint<'a> {
-    /// Prepares a connection for the request that begins with `out`. The writer is for the upload.
+    /// Prepares a connection for the request that begins with `out`. Also returns the writer on
+    /// which to send the rest of the request body.
     pub(super) fn new(
         link: &'a mut H1Connection,
         attempt: &'a Attempt<'a>,
@@ -81,7 +82,7 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
         Poll::Ready(match written {
             Err(_) if self.sent == 0 => Err(AttemptError::Unsent),
             Err(error) if is_host_unreachable(&error) => Err(AttemptError::Vanished),
-            // An endpoint that has closed the connection may have responded with the reason.
+            // Go on to read: the endpoint may have sent an error response before it closed.
             Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => Ok(()),
             written => written.map_err(|_| AttemptError::Lost),
         })

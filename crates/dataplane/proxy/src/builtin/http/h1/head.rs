@@ -53,7 +53,7 @@ pub(super) fn check_head_length(bytes: &[u8]) -> Result<(), HeadError> {
     })
 }
 
-/// Returns whether a head may end after the first `searched` bytes. Otherwise parsing it again is
+/// Returns whether a head may end after the first `searched` bytes. If not, parsing it again is
 /// useless, and expensive if the client sends one byte at a time.
 pub(super) fn may_contain_head_end(bytes: &[u8], searched: usize) -> bool {
     let lines = bytes[searched.saturating_sub(3)..].split(|byte| *byte == b'\n');
@@ -80,15 +80,15 @@ pub(super) enum Framing {
 /// Properties of a message and its connection, according to the fields of the head.
 #[derive(Debug)]
 pub(super) struct HeadInfo<'a> {
-    /// Kind of each field.
+    /// Kind of each header field, in the order of the fields.
     pub(super) kinds: &'a [HeaderKind],
     pub(super) length: Option<u64>,
     pub(super) is_chunked: bool,
-    /// Connection contains `close`: this message is the last one.
+    /// Whether the Connection header contains `close`: this message is the last one.
     pub(super) closes: bool,
-    /// Connection contains `keep-alive`.
+    /// Whether the Connection header contains `keep-alive`.
     pub(super) keep_alive: bool,
-    /// Connection contains `upgrade`.
+    /// Whether the Connection header contains `upgrade`.
     pub(super) names_upgrade: bool,
     /// Whether the Connection header lists other header names, which makes them hop-by-hop.
     names_others: bool,
@@ -101,7 +101,7 @@ pub(super) struct HeadInfo<'a> {
     pub(super) has_forwarded_proto: bool,
     pub(super) has_date: bool,
     pub(super) authenticates_connection: bool,
-    /// Number of further proxies that the message may pass.
+    /// Value of Max-Forwards: how many more proxies may forward the message.
     pub(super) max_forwards: Option<u64>,
     /// Idle timeout of the sender for this connection, in seconds.
     pub(super) keep_alive_secs: Option<u64>,
@@ -111,7 +111,7 @@ impl<'a> HeadInfo<'a> {
     /// Gathers the properties, and writes the kind of each field to `kinds`.
     ///
     /// # Errors
-    /// When the end of the message is ambiguous, or Connection is too long.
+    /// When the end of the message is ambiguous, or the Connection header is too long.
     pub(super) fn from_fields(
         fields: &[httparse::Header<'a>],
         kinds: &'a mut [HeaderKind],
@@ -219,8 +219,8 @@ impl<'a> HeadInfo<'a> {
         !connections.any(|(connection, _)| list_contains(connection.value, name))
     }
 
-    /// Writes a list field on one line, with one more item. The list may have come on several
-    /// lines.
+    /// Merges all header fields of this `kind` into one comma-separated line, and appends the item
+    /// that `write_last` writes.
     pub(super) fn write_appended_list_field(
         &self,
         kind: HeaderKind,
@@ -252,7 +252,7 @@ pub(super) fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Writes a field with a number.
+/// Writes a header field whose value is a number.
 pub(super) fn write_numeric_field(out: &mut Vec<u8>, name: &str, number: u64) {
     write_field(out, name, itoa::Buffer::new().format(number).as_bytes());
 }

@@ -73,11 +73,11 @@ pub(in crate::builtin) use self::buffer::checked_out_buffers;
 /// How the HTTP/1.1 exchange with a client ended, which determines what happens to its connection.
 #[derive(Debug)]
 pub(super) enum ConnectionEnd {
-    /// Both sides are done with the connection.
+    /// The connection can be closed normally.
     Closed,
-    /// The proxy is done; the client may still be sending.
+    /// The proxy is done, but the client may still be sending: read on for a while before closing.
     Linger,
-    /// An error occurred, and the transfer must not look complete.
+    /// An error occurred: close with a TCP reset, so that the transfer does not look complete.
     Reset,
     /// The client uses HTTP/2 and has sent these bytes.
     Http2(Bytes),
@@ -123,13 +123,13 @@ struct ClientConnection<'a> {
     may_wait: bool,
 }
 
-/// Request with a complete head.
+/// A request whose head has been parsed, and which has not been forwarded yet.
 #[derive(Debug)]
 struct PendingRequest {
     request: Request,
     /// Bytes for the endpoint: the head and the received part of the body.
     out: WriteBuffer,
-    /// Remainder of the body.
+    /// Relay for the part of the body that has not been received yet.
     body: BodyRelay,
     /// Error to respond with instead of forwarding the request.
     rejection: Option<ProxyError>,
@@ -188,7 +188,8 @@ pub(super) async fn serve_connection(
 }
 
 impl ClientConnection<'_> {
-    /// Ends a connection on which no valid request was received, with the reason for the client.
+    /// Ends a connection on which no valid request was received. Sends an error response first if
+    /// the request was malformed or too slow.
     async fn close_after_read_error(&mut self, read_error: ReadError) -> ConnectionNextStep {
         let error = match read_error {
             ReadError::End(end) => return ConnectionNextStep::End(end),

@@ -23,20 +23,21 @@ use crate::builtin::{
     upstream::h1_pool::KeepAlive,
 };
 
-/// Keep-alive fields for clients; [`crate::builtin::Limits::idle_timeout`] is a little longer.
+/// Headers that tell a client that its connection stays open. The real timeout,
+/// [`crate::builtin::Limits::idle_timeout`], is a little longer than the announced one.
 const KEEP_ALIVE_HEADERS: &[u8] = b"connection: keep-alive\r\nkeep-alive: timeout=600\r\n";
 
-/// Maximum length of a field's name in an error, in bytes.
+/// Maximum number of bytes of a header name that an error message quotes.
 const QUOTED_HEADER_NAME_BYTES_MAX: usize = 64;
 
 /// Properties of a response that are needed while it is relayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Response {
     pub(super) status: u16,
-    /// Framing of the body as received, and its encoding for the client.
+    /// Framing of the body as received. `encoding` is how it is sent to the client.
     pub(super) framing: Framing,
     pub(super) encoding: BodyEncoding,
-    /// Present if the endpoint's connection can be reused.
+    /// The endpoint's keep-alive timeout; `None` if its connection cannot be reused.
     pub(super) keep_alive: Option<KeepAlive>,
     /// Whether the client's connection stays open.
     pub(super) keeps_client: bool,
@@ -46,12 +47,13 @@ pub(super) struct Response {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClientReuse {
     Possible,
-    /// Only if the rest of the request's body can be sent: the next request begins after it.
+    /// Reusable only if the rest of the request body can be sent, since the next request follows
+    /// it.
     AfterUpload,
     Never,
 }
 
-/// Message from an endpoint.
+/// An informational or final response from an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ResponseMessage {
     /// Informational (1xx) response; the final one is still to come. Holds the bytes for the
@@ -60,7 +62,7 @@ pub(super) enum ResponseMessage {
     Response(Response),
 }
 
-/// Parsed head.
+/// Parsed head of an endpoint's HTTP/1.1 response.
 pub(super) struct ParsedHead<'a> {
     pub(super) status: u16,
     reason: &'a str,
@@ -68,7 +70,7 @@ pub(super) struct ParsedHead<'a> {
     pub(super) facts: &'a HeadInfo<'a>,
     pub(super) is_1_1: bool,
     pub(super) framing: Framing,
-    /// Present if the endpoint's connection can be reused.
+    /// The endpoint's keep-alive timeout; `None` if its connection cannot be reused.
     pub(super) keep_alive: Option<KeepAlive>,
 }
 
@@ -243,7 +245,8 @@ pub(super) fn parse_and_rewrite_head(
         };
         let is_reused = match reuse {
             ClientReuse::Possible => true,
-            // Without `100 Continue`, the next bytes may be the body or the next request.
+            // The client got no `100 Continue`, so it is unknown whether its next bytes are the
+            // body or another request.
             ClientReuse::AfterUpload if request.expects_continue => false,
             // Clients such as curl stop uploading when a response closes the connection. So close
             // it after an error status, unless that status is a step of a connection-based login
@@ -312,7 +315,7 @@ pub(super) fn add_field(head: &mut Vec<u8>, name: &str, value: &str) {
     head.extend_from_slice(b"\r\n");
 }
 
-/// Informational response for the client, such as 103 Early Hints.
+/// Encodes an informational response for the client, such as 103 Early Hints.
 fn encode_interim(head: &ParsedHead<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     write_status_line(&mut out, true, head.status, head.reason);

@@ -25,7 +25,8 @@ pub(super) struct Writer<'a> {
     pub(super) counter: &'a AtomicU64,
 }
 
-/// Splits a connection that counts its bytes in `received` and `sent`.
+/// Splits a connection into a reader and a writer, which count their bytes in `received` and
+/// `sent`.
 pub(super) fn split_counted<'a>(
     half: Socket<'a>,
     buffer: &'a mut ReadBuffer,

@@ -14,7 +14,7 @@ use hyper::HeaderMap;
 
 use crate::builtin::tcp::copy::CopyError;
 
-/// Maximum number of bytes of a request body that are kept.
+/// Maximum number of bytes of a request body that are kept, so that a retry can send them again.
 const REPLAY_BYTES_MAX: usize = 64 * 1024;
 
 /// Part of a body.
@@ -26,22 +26,22 @@ pub(in super::super) enum BodyPart {
     Trailers(HeaderMap),
 }
 
-/// Body that an HTTP/2 peer sends or receives.
+/// Source of a message body that is relayed from or to an HTTP/2 peer.
 pub(in super::super) trait BodySource {
     /// Returns whether the message ends with its head. Valid before the first part is taken.
     fn is_empty(&self) -> bool;
 
-    /// Bytes of data so far.
+    /// Returns the number of body bytes received so far.
     fn received_bytes(&self) -> u64;
 
-    /// Next part of a body that has not ended.
+    /// Waits for the next part of the body. Must not be called after the last part.
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<BodyPart>>;
 
     /// Coalesces the frames that have already arrived, if the source has frames.
     fn coalesce_received(&mut self, _: &mut Context<'_>) {}
 }
 
-/// Body of a request or response.
+/// Body of a request or response that is received over HTTP/2.
 #[derive(Debug)]
 pub(in super::super) struct H2Body {
     from: RecvStream,
@@ -55,7 +55,7 @@ pub(in super::super) struct H2Body {
     received_bytes: u64,
     /// Parts of a request received so far; `None` if they exceed [`REPLAY_BYTES_MAX`].
     replay_parts: Option<Vec<BodyPart>>,
-    /// Number of kept parts that were sent to the current endpoint.
+    /// Number of `replay_parts` that were sent to the current endpoint.
     replay_position: usize,
 }
 

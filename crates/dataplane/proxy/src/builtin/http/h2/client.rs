@@ -66,14 +66,14 @@ pub(super) struct ClientConnection {
     pub(super) late_uploads: AtomicU64,
 }
 
-/// Request of a client.
+/// Head and body of a request from an HTTP/2 client.
 #[derive(Debug)]
 pub(in super::super) struct H2Request {
     pub(in super::super) head: request::Parts,
     pub(in super::super) body: H2Body,
 }
 
-/// Client that waits for a response.
+/// An HTTP/2 client during one request: the stream on which the response is sent.
 #[derive(Debug)]
 pub(in super::super) struct H2Client<'a> {
     pub(super) respond: SendResponse<Bytes>,
@@ -326,8 +326,8 @@ impl H2Client<'_> {
     /// Acquires a permit for an HTTP/1.1 connection.
     ///
     /// # Errors
-    /// When the request had to wait, since another endpoint may be the better one now, or the
-    /// client has cancelled it.
+    /// [`AttemptError::Delayed`] if the request had to wait, so that the endpoint is selected
+    /// again; the permit is kept. `ClientGone` if the client has cancelled the request.
     async fn acquire_h1_permit(&mut self, shared: &ProxyState) -> Result<(), AttemptError> {
         let mut acquiring = pin!(self.connection.links.acquire_h1_permit(&shared.capacity));
         self.permit = acquiring.as_mut().now_or_never();
@@ -348,7 +348,7 @@ impl H2Client<'_> {
     }
 }
 
-/// Converts an endpoint's head to the client's.
+/// Rewrites an endpoint's response head for the client.
 fn to_client_response(mut head: response::Parts) -> Response<()> {
     h2_header_rewrite::prepare_response(&mut head);
     Response::from_parts(head, ())

@@ -81,7 +81,7 @@ pub(super) async fn forward_over_http2(
     Ok(())
 }
 
-/// Stream to an endpoint during one attempt.
+/// HTTP/2 stream to an endpoint, on which one attempt waits for its response.
 struct H2Endpoint<'a> {
     attempt: &'a Attempt<'a>,
     response: ResponseFuture,

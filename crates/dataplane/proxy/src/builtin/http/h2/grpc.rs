@@ -19,14 +19,14 @@ pub(super) const RESET_CODES_WITH_GRPC_STATUS: [Reason; 3] = [
     Reason::INADEQUATE_SECURITY,
 ];
 
-/// Returns whether these fields have the status `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL` or
-/// `UNAVAILABLE`.
+/// Returns whether `grpc-status` in these headers or trailers is `UNKNOWN`, `DEADLINE_EXCEEDED`,
+/// `INTERNAL` or `UNAVAILABLE`.
 pub(super) fn has_error_status(fields: &HeaderMap) -> bool {
     let status = fields.get("grpc-status");
     status.is_some_and(|status| matches!(status.as_bytes(), b"2" | b"4" | b"13" | b"14"))
 }
 
-/// Returns the deadline of a request with these fields.
+/// Returns the client's deadline, from the request's `grpc-timeout` header.
 pub(super) fn parse_client_deadline(fields: &HeaderMap, started: Instant) -> ClientDeadline {
     let timeout = fields.get("grpc-timeout");
     let timeout = timeout.and_then(|value| parse_timeout(value.to_str().ok()?));

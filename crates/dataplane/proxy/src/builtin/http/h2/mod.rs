@@ -81,7 +81,8 @@ impl StreamWindow {
     }
 }
 
-/// Window of each stream while `streams` share a connection.
+/// Returns the flow-control window of each stream, in bytes, while `streams` streams share a
+/// connection.
 fn stream_window(streams: usize) -> u32 {
     let share = streams
         .div_ceil(FULL_WINDOW_STREAMS_MAX)

@@ -28,11 +28,11 @@ const PIPE_BYTES: usize = 256 * 1024;
 const IDLE_PIPES_MAX: usize = 32;
 
 static IDLE_PIPES: Mutex<Vec<Pipe>> = Mutex::new(Vec::new());
-/// Permits for pipes.
+/// Limits the number of open pipes, and so the file descriptors that they take.
 static PIPE_PERMITS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(pipes_max(descriptors::open_files_limit())));
 
-/// An empty pipe.
+/// A kernel pipe through which `splice` moves bytes. It is empty whenever it is in the pool.
 #[derive(Debug)]
 struct Pipe {
     reader: OwnedFd,
@@ -41,8 +41,8 @@ struct Pipe {
     _permit: SemaphorePermit<'static>,
 }
 
-/// Moves bytes as long as the sender has any, and at most `left`. The caller's next read detects
-/// the sender's end.
+/// Splices at most `left` bytes, for as long as the sender has data ready. EOF is not reported: the
+/// caller's next read detects it.
 ///
 /// # Errors
 /// When one side fails.
@@ -52,7 +52,7 @@ pub(super) async fn transfer(
     left: &mut u64,
     moved: impl Fn(usize),
 ) -> Result<(), CopyError> {
-    // Without file descriptors, copying still works.
+    // If no pipe is available, the caller goes on copying through a buffer.
     let Ok(pipe) = Pipe::take_from_pool() else {
         return Ok(());
     };
