@@ -24,20 +24,20 @@ const NON_EDNS_BYTES_MAX: u16 = 512;
 const ANSWER_RECORDS_MAX: usize = 256;
 /// Length of the EDNS record in an answer.
 const EDNS_RECORD_BYTES: u16 = 11;
-/// Offset of the question's name in every message.
+/// Byte offset of the queried name in every DNS message: right after the header.
 const QUESTION_NAME_OFFSET: usize = 12;
 /// Highest offset that a compression pointer can have.
 const COMPRESSION_OFFSET_MAX: usize = 0x3fff;
 
-/// Transport of a message.
+/// How a query reached the server, which limits the size of its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Transport {
-    /// By UDP.
+    /// The query arrived over UDP.
     Datagram,
-    /// By UDP, from an address over the rate limit. Only TCP can prove that the address is not
-    /// spoofed.
+    /// The query arrived over UDP, from an address over the rate limit. The response is truncated,
+    /// since only a retry over TCP can prove that the address is not spoofed.
     RateLimited,
-    /// By TCP.
+    /// The query arrived over TCP.
     Stream,
 }
 
@@ -63,8 +63,8 @@ pub(super) struct AnsweredQuery {
     pub(super) truncated: bool,
 }
 
-/// Writes the answer to `message` into `out`. Where there are several records, `rotation` selects
-/// the first. Returns `None` for messages that must not be answered.
+/// Writes the answer to `message` into `out`. If there are several records, `rotation` selects
+/// which one comes first. Returns `None` for messages that must not be answered.
 pub(super) fn answer_query(
     message: &[u8],
     transport: Transport,

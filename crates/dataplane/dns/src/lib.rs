@@ -117,7 +117,7 @@ async fn publish_zones(
     }
 }
 
-/// Binds the port by UDP and by TCP; retries until both succeed.
+/// Binds the DNS port for both UDP and TCP; retries until both succeed.
 async fn bind_with_retry(address: SocketAddr, status: &SharedStatus) -> (UdpSocket, TcpListener) {
     let mut explained = None;
     loop {

@@ -13,9 +13,9 @@ use catalog::Timestamp;
 /// underscore.
 const LABEL_BYTES_MAX: usize = 62;
 
-/// The name of a service as a label: in lower case, with a hyphen for each character that is no
-/// letter, digit or hyphen, and without hyphens at the ends. `None` if the result is empty or too
-/// long.
+/// Converts a service name to a DNS label: in lower case, with a hyphen for each character that is
+/// not a letter, digit or hyphen, and without hyphens at the ends. `None` if the result is empty or
+/// too long.
 pub fn to_dns_label(name: &str) -> Option<String> {
     let hyphenated = name.chars().map(|c| match c.to_ascii_lowercase() {
         c if c.is_ascii_alphanumeric() => c,

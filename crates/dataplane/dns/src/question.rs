@@ -11,7 +11,7 @@ const HEADER_BYTES: usize = 12;
 /// extensions.
 const ADDITIONAL_RECORDS_MAX: u16 = 4;
 
-/// A message that requires an answer.
+/// A parsed DNS query that requires a response.
 #[derive(Debug)]
 pub(super) struct Question<'a> {
     /// Header of the response, with the fields that the query determines.
@@ -24,7 +24,7 @@ pub(super) struct Question<'a> {
 impl<'a> Question<'a> {
     /// Parses a message. Errors are reported by the response code in `head`. Returns `None` for
     /// messages that must not be answered: responses, which could cause an endless loop, and
-    /// fragments without an ID.
+    /// messages shorter than a DNS header.
     pub(super) fn parse(message: &'a [u8]) -> Option<Self> {
         let mut decoder = BinDecoder::new(message);
         let Header { metadata, counts } = Header::read(&mut decoder).ok()?;
@@ -41,7 +41,7 @@ impl<'a> Question<'a> {
             return Some(question);
         }
         question.head.response_code = ResponseCode::FormErr;
-        // Zone transfers carry an authority record, and are refused in any case.
+        // Allow one authority record: a zone transfer request has one, and is refused later.
         if counts.queries != 1
             || counts.answers != 0
             || counts.authorities > 1
@@ -55,8 +55,9 @@ impl<'a> Question<'a> {
         let bytes = message
             .get(HEADER_BYTES..decoder.index())
             .unwrap_or_default();
-        // Type and class follow the name. Answers contain pointers into the name, so it must not
-        // contain a pointer itself.
+        // Reject a name that contains a compression pointer, because the response points into it.
+        // Without one, the question is exactly the labels, the root label (1 byte), and type and
+        // class (4 bytes).
         let labels = query.name.iter().map(|label| label.len() + 1);
         if bytes.len() != labels.sum::<usize>() + 1 + 4 {
             return Some(question);

@@ -12,7 +12,7 @@ use hickory_proto::{
 pub(super) struct EncodedRecord(Box<[u8]>);
 
 impl EncodedRecord {
-    /// Offset of the data.
+    /// Byte offset of the record data (RDATA), after type, class, TTL and length.
     pub(super) const DATA_OFFSET: usize = 10;
 
     pub(super) fn new(ttl: u32, data: RData) -> Self {
@@ -36,7 +36,7 @@ impl EncodedRecord {
     }
 }
 
-/// The addresses of one name.
+/// The encoded A and AAAA records of one name.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct AddressRecords {
     pub(super) v4: Vec<EncodedRecord>,

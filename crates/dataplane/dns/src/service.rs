@@ -10,7 +10,7 @@ use hickory_proto::rr::{Name, RData, rdata::SRV};
 
 use super::record::{AddressRecords, EncodedRecord};
 
-/// Input for the records of a service.
+/// The data from which the DNS records of a service are built.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ServiceInputs {
     /// Whether the service owns a ServicePort.
@@ -67,8 +67,8 @@ impl ServiceRecords {
             return before.clone();
         }
         let name = instances
-            // Passed as bytes: as text, a label that begins like an internationalised name would
-            // have to be a valid one.
+            // Pass the label as bytes. As text, a label that begins with `xn--` would have to be
+            // valid Punycode.
             .prepend_label(label.as_bytes())
             .expect("invariant: a label fits below a short name");
         let tcp = service_endpoints(&name, ttl, &inputs.tcp);

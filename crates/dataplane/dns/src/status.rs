@@ -38,18 +38,18 @@ const QUERY_OUTCOME_NAMES: [&str; 5] = ["answered", "no-data", "no-name", "refus
 pub struct DnsStatus {
     /// Listening address; `None` while the server cannot listen.
     pub listening: Option<SocketAddr>,
-    /// Reason why it cannot listen; `None` when it does.
+    /// Reason why the server cannot listen; `None` when it does.
     pub trouble: Option<String>,
-    /// Services that have a name.
+    /// Number of services that have a DNS name.
     pub services: usize,
     /// Reasons why other services have no name of their own, at most 1,024.
     pub nameless: Vec<String>,
-    /// Questions by type and outcome.
+    /// Number of queries, by record type and outcome.
     #[serde(skip_deserializing)]
     pub queries: BTreeMap<&'static str, BTreeMap<&'static str, u64>>,
-    /// Truncated answers, which clients request again by TCP.
+    /// Number of truncated answers, which clients request again over TCP.
     pub truncated: u64,
-    /// Answers that the system did not accept for sending.
+    /// Number of UDP answers that could not be sent.
     pub unsent: u64,
 }
 

@@ -20,7 +20,7 @@ use sys::process::descriptors;
 /// Maximum number of concurrent connections, further capped at a sixteenth of the file descriptor
 /// limit. Additional clients wait.
 const CONNECTIONS_MAX: usize = 128;
-/// Maximum length of a question. Current clients send a tenth of it.
+/// Maximum length of a query over TCP, in bytes. Real clients send about a tenth of that.
 const QUERY_BYTES_MAX: usize = 4096;
 /// Timeout for receiving a whole question, and for sending an answer.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);

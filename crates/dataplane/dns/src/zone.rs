@@ -42,14 +42,14 @@ const SOA_EXPIRE_SECS: i32 = 86_400;
 /// Maximum number of labels in a name of the zone.
 const LABELS_PER_NAME_MAX: usize = 5;
 
-/// Settings that do not change while an agent runs.
+/// Settings of the DNS zone that do not change while an agent runs.
 #[derive(Debug, Clone)]
 pub struct ZoneSettings {
     /// TTL of all records, in seconds.
     pub ttl: u32,
-    /// Address at which services are reached; `None` without a data plane.
+    /// IP address at which clients reach all ServicePorts; `None` without a data plane.
     pub services: Option<IpAddr>,
-    /// Address of the server itself.
+    /// IP address of this DNS server, served as `ns.sidecar`.
     pub server: IpAddr,
     /// Whether all traffic of this host goes through tunnels: `SIDECAR_PRIVATE`.
     pub is_private: bool,
@@ -63,7 +63,7 @@ pub(super) struct Zone {
     facts: ZoneSettings,
     services_at: AddressRecords,
     server_at: AddressRecords,
-    /// Records of the zone itself.
+    /// The zone's SOA record; `ns` is its NS record.
     pub(super) soa: EncodedRecord,
     pub(super) ns: EncodedRecord,
     /// Records of each service, keyed by its DNS label.
@@ -72,7 +72,7 @@ pub(super) struct Zone {
     pub(super) nameless: Vec<String>,
 }
 
-/// Result of a lookup.
+/// Result of looking up a name in the zone.
 #[derive(Debug)]
 pub(super) enum ZoneLookup<'a> {
     /// The name is outside of the zone.
@@ -88,7 +88,7 @@ pub(super) enum ZoneLookup<'a> {
 /// Records of an existing name.
 #[derive(Debug)]
 pub(super) enum ZoneNode<'a> {
-    /// The zone itself.
+    /// The zone's own name, which has the SOA and NS records.
     Apex,
     /// An empty non-terminal: only longer names exist below it.
     EmptyNonTerminal,
@@ -237,8 +237,8 @@ impl Zone {
         }
     }
 
-    /// Returns the address at which clients reach an endpoint; `None` if that needs a data plane
-    /// and this host has none.
+    /// Returns the address at which clients reach an endpoint: its own if `is_direct`, otherwise
+    /// the proxy's. `None` if the proxy is needed and this host has no data plane.
     fn instance_address(
         &self,
         service_port: u16,
@@ -266,7 +266,7 @@ impl Zone {
         self.services.len()
     }
 
-    /// Looks up a name in lower case.
+    /// Looks up `name`, which must be in lower case.
     pub(super) fn find(&self, name: &Name) -> ZoneLookup<'_> {
         let mut labels: [&[u8]; LABELS_PER_NAME_MAX + 1] = [b""; LABELS_PER_NAME_MAX + 1];
         let mut count = 0;
