@@ -37,7 +37,7 @@ const IDLE_SYNC_INTERVAL: Duration = Duration::from_secs(600);
 /// contact a new member at once.
 const MEMBERSHIP_CHANGE_DELAY: Duration = Duration::from_millis(200);
 const JITTER_PER_MEMBER: Duration = Duration::from_millis(5);
-/// Backoff between exchanges with members that do not respond.
+/// Backoff between retries of key exchanges with unresponsive or dead members.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
 /// Average number of members that contact a given dead member per retry. Also the maximum number of
 /// dead members that one member contacts per retry.

@@ -69,9 +69,9 @@ pub enum CommandError {
          mean {nearest}?"
     )]
     UnknownHost {
-        /// The name as given.
+        /// The host name or fingerprint that the user typed.
         name: String,
-        /// The most similar name of a host.
+        /// The most similar name of a known host or guest.
         nearest: String,
     },
     /// A host cannot expel itself: it would coordinate the rotation and so know the new key.
@@ -146,7 +146,7 @@ pub struct InvitationRequest {
     pub ttl: Duration,
 }
 
-/// Adds an invitation.
+/// Adds an invitation to the roster, and sends it to the other members.
 ///
 /// # Errors
 /// If this host cannot admit others.
@@ -185,7 +185,7 @@ pub struct GuestRequest {
     pub fingerprint: Fingerprint,
     /// Name of the guest.
     pub name: String,
-    /// See [`GuestAccess::key`].
+    /// The key with which members authenticate to the guest; see [`GuestAccess::key`].
     pub key: TunnelKey,
     /// The services that the guest may use.
     pub only: GuestScope,
@@ -193,7 +193,7 @@ pub struct GuestRequest {
     pub ttl: Duration,
 }
 
-/// Adds a guest.
+/// Adds a guest to the roster, and sends it to the other members.
 ///
 /// # Errors
 /// If this host cannot admit others.
@@ -336,8 +336,8 @@ async fn expel_guest(
         .problems
         .extract_if(.., |_, problem| *problem == KeyProblem::Away);
     let away = BTreeSet::from_iter(away.map(|(name, _)| name));
-    // Other problems only affect hosts that cannot serve guests, so they do not matter when
-    // revoking a guest.
+    // Report only hosts that did not get the revocation and may still serve the guest. The other
+    // problems do not matter when revoking a guest.
     let may_serve =
         |problem: &KeyProblem| matches!(problem, KeyProblem::Silent(_) | KeyProblem::NoKey);
     change.problems.retain(|_, problem| may_serve(problem));

@@ -31,7 +31,7 @@ pub enum ConnectError {
     /// A member reports that the invitation has expired or was revoked.
     #[error(transparent)]
     Ended(Rejection),
-    /// This machine does not serve the guest. Another one may.
+    /// The contacted host does not serve the guest. Another host may.
     #[error(transparent)]
     Refused(Rejection),
     /// The connection failed or the host did not respond.
@@ -99,7 +99,8 @@ impl GuestClient {
 pub struct IncomingGuest {
     pub(crate) connection: PeerConnection,
     pub(crate) purpose: GuestPurpose,
-    /// Held so that unauthenticated clients count against gossip's connection limits.
+    /// Connection permit, held so that unauthenticated clients count against the connection limits
+    /// of the gossip port.
     pub(crate) _turn: ConnectionPermit,
 }
 
@@ -146,7 +147,7 @@ impl KeyStore {
     /// Authorises the guest with this fingerprint, and returns its roster entry.
     ///
     /// # Errors
-    /// If this host may not serve it now.
+    /// If the guest is unknown, expired or revoked, or this host is not a cluster member.
     pub fn authorize_guest(&self, fingerprint: Fingerprint) -> Result<Guest, Rejection> {
         // An expelled host gets no updates, so it would not know if the guest was revoked.
         self.require_membership()

@@ -31,7 +31,7 @@ pub enum Protection {
 /// Content of the key file in the state directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredKeys {
-    /// The keys.
+    /// The gossip keys and the progress of a key change.
     pub document: KeyDocument,
     /// Key of the join token that the agent last started with. Stored separately, because the
     /// document remembers only [`RETIRED_KEYS_MAX`] retired keys.
@@ -62,16 +62,16 @@ impl StoredKeys {
     }
 }
 
-/// The keys of a cluster.
+/// A cluster's gossip keys, its encryption mode and the progress of a key change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyDocument {
-    /// Number of changes since the cluster began.
+    /// Number of changes to this document since the cluster was created.
     pub revision: u64,
     /// Whether gossip is encrypted, and whether plain text is accepted.
     pub protection: Protection,
     /// The primary key, which encrypts outgoing gossip.
     key: Key,
-    /// Key that is being distributed, and does not encrypt yet.
+    /// New key that is being distributed, but is not used for encryption yet.
     next: Option<Key>,
     /// Former primary keys, which stay valid until the change is finished.
     old: Vec<Key>,
@@ -103,8 +103,8 @@ impl KeyDocument {
         }
     }
 
-    /// Returns the keys for a host that starts with `token`: the stored ones, unless the token is
-    /// of another cluster.
+    /// Returns the keys for a host that starts with `token`: the stored keys if they belong to the
+    /// token's cluster, otherwise the token's own key.
     pub fn stored_or_initial(stored: Option<&StoredKeys>, token: &JoinToken) -> Self {
         let stored = stored.and_then(|stored| stored.document_for_token(token));
         stored.cloned().unwrap_or_else(|| Self::from_token(token))
@@ -130,7 +130,7 @@ impl KeyDocument {
         &self.retired
     }
 
-    /// The keys for gossip.
+    /// Returns all valid keys as a memberlist keyring.
     pub fn keyring(&self) -> Keyring {
         Keyring::from_keys(self.keys().cloned())
             .expect("invariant: a document has one to sixteen keys")
@@ -154,7 +154,7 @@ impl KeyDocument {
         (self.revision, &**ours) > (other.revision, &**theirs)
     }
 
-    /// Whether a change has begun and is not finished.
+    /// Whether a key rotation is unfinished, or gossip in plain text is still accepted.
     pub fn is_changing(&self) -> bool {
         self.has_next_key() || self.has_old_keys() || self.protection != Protection::Private
     }
@@ -164,7 +164,7 @@ impl KeyDocument {
         self.next.is_some()
     }
 
-    /// Whether a key that no longer encrypts is still valid.
+    /// Whether a former primary key is still accepted.
     pub(super) fn has_old_keys(&self) -> bool {
         !self.old.is_empty()
     }
@@ -210,13 +210,14 @@ impl KeyDocument {
         document
     }
 
-    /// The next revision without old keys.
+    /// Returns the next revision, with all former primary keys retired.
     #[must_use]
     pub fn without_old_keys(&self) -> Self {
         self.without_keys(|key| self.old.contains(key))
     }
 
-    /// Returns the next revision, with every non-primary key that `is_unwanted` retired.
+    /// Returns the next revision, in which every non-primary key that matches `is_unwanted` is
+    /// retired.
     pub(super) fn without_keys(&self, is_unwanted: impl Fn(&Key) -> bool) -> Self {
         let mut document = self.with_protection(self.protection);
         let old = document.old.extract_if(.., |key| is_unwanted(key));

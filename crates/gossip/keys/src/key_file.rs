@@ -1,7 +1,8 @@
 //! Text format of gossip keys, and the key file, which can change while the agent runs.
 //!
-//! The file is applied as a whole or not at all: while it is missing or invalid, the keys stay. No
-//! error and no log line contains any part of a key. `memberlist` implements the encryption.
+//! The file is applied as a whole or not at all: while it is missing or invalid, the previous keys
+//! stay in use. No error and no log line contains any part of a key. `memberlist` implements the
+//! encryption.
 
 use std::{
     io,
@@ -34,17 +35,17 @@ pub enum GossipKeys {
     Given(Keyring),
     /// A key file, which is watched for changes.
     File(PathBuf),
-    /// The join token, with keys that the agents change themselves.
+    /// A join token. The agents store and rotate the keys themselves.
     Token(JoinToken),
 }
 
-/// Error for an invalid key. It does not contain the text.
+/// Error for an invalid key. It never contains the key's text, which is secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyTextError {
-    /// Not base64.
+    /// The text is not padded base64.
     #[error("not base64 with padding")]
     NotBase64,
-    /// A key of an unsupported length, in bytes.
+    /// The key has this unsupported length, in bytes.
     #[error("of {0} bytes")]
     Length(usize),
 }
@@ -71,7 +72,8 @@ pub fn parse_file(path: &Path, text: &str) -> Result<Keyring, Problem> {
             let what = format!("gossip key file {path:?}, line {number} is not a key");
             let cause = format!("it is {error}, expected 16, 24 or 32 bytes in base64");
             let problem = unusable_file_problem(path, what, cause);
-            // Without the first key, this host would encrypt with one that others may lack.
+            // Do not suggest commenting out the first key: this host would then encrypt with a key
+            // that others may lack.
             if keys.is_empty() {
                 return problem;
             }

@@ -35,11 +35,11 @@ const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// This host's identity and TLS configuration for peer connections.
 #[derive(Clone)]
 pub struct HostIdentity {
-    /// Its name.
+    /// Name of this host.
     pub name: String,
-    /// Fingerprint of its key.
+    /// Fingerprint of this host's key pair.
     pub fingerprint: Fingerprint,
-    /// Name and gossip label of its cluster.
+    /// Name and gossip label of this host's cluster.
     pub(crate) cluster: (String, String),
     connector: TlsConnector,
     acceptor: TlsAcceptor,
@@ -61,24 +61,24 @@ pub(crate) struct Hello {
     pub(crate) passes: Vec<GossipKeyProof>,
     /// Digest of the sender's expulsions; `None` to always request the whole roster.
     pub(crate) expulsions: Option<Id>,
-    /// From a client without keys: the secret of its invitation.
+    /// The secret of an invitation. Sent only by a client that redeems it for the gossip keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) invitation: Option<Secret>,
-    /// From a client that [tests a join line](crate::join::trial_join): its gossip address.
+    /// The client's gossip address. Sent only when it [tests a join line](crate::join::trial_join).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) candidate: Option<SocketAddr>,
-    /// From a guest: why it connects.
+    /// The purpose of the connection. Sent only by a guest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) guest: Option<GuestPurpose>,
-    /// From a client: whether members cannot reach it, and so may consider it offline. Such a
-    /// client connects on its own after each key change.
+    /// Whether the client is detached: members cannot reach it, and so may consider it offline.
+    /// Such a client connects on its own after each key change.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_detached: bool,
-    /// From a server: why it rejects the client. The connection is then closed.
+    /// Why the server rejects the client, if it does. The connection is then closed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<Rejection>,
-    /// From a server with operator-managed keys: its encryption settings. The connection is then
-    /// closed.
+    /// The server's encryption settings. Sent only by a server with operator-managed keys, which
+    /// then closes the connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) own_keys: Option<EncryptionFlags>,
 }
@@ -112,7 +112,7 @@ impl EncryptionFlags {
     }
 }
 
-/// An established connection.
+/// An established TLS connection to another agent or a guest.
 pub struct PeerConnection {
     tls: TlsStream<TcpStream>,
     /// Fingerprint of the key that the peer authenticated with.

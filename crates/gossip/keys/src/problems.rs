@@ -22,7 +22,8 @@ use crate::{
 /// Time after which a step of a key change counts as interrupted. Twice as long as a running
 /// command waits for responses.
 const KEY_CHANGE_STEP_TIME_MAX: Duration = Duration::from_secs(20);
-/// Time for an operator to change the key files of all hosts.
+/// How long a host may have several operator-managed keys before a warning. Gives the operator time
+/// to change the key files of all hosts.
 const MANUAL_CHANGE_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Interval between checks of the number of operator-managed keys.
 const KEY_COUNT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -88,8 +89,8 @@ async fn report_join_line_problems(store: &KeyStore, line: JoinLineSource) {
         let expulsion = store
             .own_expulsion()
             .map(|command| expelled_problem(command, line));
-        // Warn about an outdated join line only if it comes from `SIDECAR_JOIN`. A line in the
-        // state directory is no fallback anyway: it would be lost along with the keys.
+        // An outdated join line only matters if the state directory is lost. So warn only if the
+        // line comes from `SIDECAR_JOIN`: a line stored in that directory would be lost too.
         let is_retired = line == JoinLineSource::Setting && store.is_join_line_outdated();
         reporter.set(expulsion.or_else(|| is_retired.then(outdated_join_line_problem)));
         // Cannot fail: the store owns the sender.

@@ -26,8 +26,8 @@ use serde::{Deserialize, Serialize};
 const HOSTS_MAX: usize = 16_384;
 /// Maximum number of expulsions. They are never evicted from the roster.
 pub const EXPULSIONS_MAX: usize = 4096;
-/// Maximum number of invitations. `INVITATION_USES_MAX` is the maximum number of hosts that one
-/// admits.
+/// Maximum number of invitations in the roster. `INVITATION_USES_MAX` is the maximum number of
+/// hosts that one invitation admits.
 pub const INVITATIONS_MAX: usize = 256;
 pub const INVITATION_USES_MAX: u32 = 100;
 /// Prefix of every guest name.
@@ -41,7 +41,7 @@ const DAY_SECONDS: u64 = 24 * 3600;
 /// Identifier of a gossip key, an invitation or an expulsion. It reveals no secret.
 pub type Id = Fingerprint;
 
-/// The hosts of a cluster.
+/// A cluster's known hosts, invitations, expulsions and guests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
@@ -69,7 +69,7 @@ pub struct EnrolledHost {
 /// Records which host did something, and when.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostAction {
-    /// When it happened.
+    /// Time of the action.
     pub at: Timestamp,
     /// Name of the host.
     pub host: String,
@@ -77,7 +77,7 @@ pub struct HostAction {
     pub fingerprint: Fingerprint,
 }
 
-/// Permission for some hosts to fetch the keys from the inviter.
+/// Permission for a limited number of hosts to fetch the gossip keys from the inviter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
     /// Who created the invitation, and when. Only the inviter admits hosts, so two agents cannot
@@ -85,16 +85,16 @@ pub struct Invitation {
     pub made: HostAction,
     /// Expiry time, by the inviter's clock.
     pub until: Timestamp,
-    /// Number of hosts that it admits.
+    /// Maximum number of hosts that the invitation admits.
     pub uses: u32,
-    /// The hosts that it has admitted.
+    /// The hosts that the invitation has admitted so far.
     pub admitted: BTreeSet<HostAction>,
     /// Whether an expulsion has cancelled the invitation, because the expelled host may have had
     /// its join line.
     pub is_cancelled: bool,
 }
 
-/// The removal of a host.
+/// Record that a host was expelled from the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expulsion {
     /// Who ran the `expel` command, and when.
@@ -138,7 +138,7 @@ pub enum InvitationState {
     UsedUp,
     /// The invitation has expired.
     Expired,
-    /// See [`Invitation::is_cancelled`].
+    /// An expulsion has cancelled the invitation; see [`Invitation::is_cancelled`].
     Cancelled,
 }
 
@@ -147,7 +147,7 @@ impl Invitation {
         self.admitted.len() < self.uses as usize
     }
 
-    /// Returns its state at this time.
+    /// Returns the invitation's state at `now`.
     pub fn state(&self, now: Timestamp) -> InvitationState {
         if !self.has_uses_left() {
             InvitationState::UsedUp
@@ -170,13 +170,13 @@ struct HostListTrust {
 }
 
 impl Roster {
-    /// Returns the expulsion of the host with this key.
+    /// Returns the expulsion of the host with this key fingerprint.
     pub fn expulsion_of(&self, host: Fingerprint) -> Option<&Expulsion> {
         let mut all = self.expulsions.values();
         all.find(|expulsion| expulsion.fingerprints.contains(&host))
     }
 
-    /// Returns the keys of all expelled hosts.
+    /// Returns the key fingerprints of all expelled hosts.
     pub fn expelled_fingerprints(&self) -> BTreeSet<Fingerprint> {
         let all = self.expulsions.values();
         all.flat_map(|expulsion| expulsion.fingerprints.iter().copied())
@@ -223,7 +223,7 @@ impl Roster {
             && self.guests == other.guests
     }
 
-    /// Whether it has all expulsions of another roster.
+    /// Whether this roster contains all expulsions of `other`.
     fn knows_expulsions_of(&self, other: &Self) -> bool {
         let mut theirs = other.expulsions.keys();
         theirs.all(|id| self.expulsions.contains_key(id))

@@ -37,7 +37,7 @@ const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// enough.
 const DISTRIBUTION_ROUNDS_MAX: usize = 16;
 
-/// A change of the keys.
+/// The kind of cluster-wide key change to carry out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyChange {
     /// Distribute a new key and encrypt with it.
@@ -188,26 +188,26 @@ impl KeyProblem {
 /// The hosts that cannot take part in a key change, by name.
 pub type KeyProblems = BTreeMap<String, KeyProblem>;
 
-/// Result of a change.
+/// Result of a cluster-wide key change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangeReport {
     /// Whether the change is complete.
     pub is_done: bool,
-    /// Hosts that have the keys, including this one.
+    /// Hosts that have confirmed the current keys, including this one.
     pub confirmed: BTreeSet<String>,
     /// Hosts that could not take part in the change.
     pub problems: KeyProblems,
 }
 
-/// Error of a change. Nothing has changed.
+/// Reason why a key change was rejected or could not be completed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// A name given to `--without` is neither a member nor an offline host.
     #[error("--without {name:?} is not a known host; did you mean {nearest}?")]
     UnknownHost {
-        /// The name as given.
+        /// The host name that the user typed.
         name: String,
-        /// The most similar name of a host.
+        /// The most similar name of a known host.
         nearest: String,
     },
     /// An earlier change is not finished.
@@ -316,7 +316,7 @@ impl KeyChangeRun<'_> {
         })
     }
 
-    /// Begins a change, unless an earlier one has to be continued.
+    /// Takes the first step of the key change, unless an interrupted change is being resumed.
     async fn begin(&self) -> Result<(), ChangeError> {
         let trust = self.store.trust();
         let (document, next) = (trust.document.clone(), self.change.next_document(&trust)?);

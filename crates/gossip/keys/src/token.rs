@@ -26,10 +26,10 @@ pub const TOKEN_ENV_VAR: &str = "SIDECAR_JOIN";
 pub const DEFAULT_SEED_PORT: u16 = 7946;
 /// Beginning of every token.
 pub const TOKEN_PREFIX: &str = "sidecar1-";
-/// Flag of a cluster that still has hosts without a key.
+/// Token flag: gossip stays in plain text, because some hosts of the cluster have no key yet.
 const FLAG_PLAINTEXT_GOSSIP: u8 = 1;
-/// Flag for `SIDECAR_PRIVATE`. Older versions refuse a token with it, and so never send in plain
-/// text.
+/// Token flag for `SIDECAR_PRIVATE`: all traffic uses tunnels. Older versions reject a token with
+/// this flag, and so never send that traffic in plain text.
 const FLAG_PRIVATE: u8 = 2;
 /// Flags for the kind of join line. Older versions reject a guest's line.
 const KIND_HOST: u8 = 0;
@@ -40,10 +40,10 @@ const TOKEN_CHARS_MIN: usize = 24;
 /// Maximum number of lines of a wrapped token.
 const WRAPPED_LINES_MAX: usize = 64;
 
-/// Content of a token.
+/// The decoded content of a join token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// Key that encrypts gossip, or the invitation.
+    /// The gossip key. In an invitation, it holds the secret and the inviter's fingerprint instead.
     pub key: Key,
     /// Whether `key` is an invitation.
     pub is_invitation: bool,
@@ -97,22 +97,22 @@ impl InvitationCredentials {
     }
 }
 
-/// Reason why a token is invalid. It does not contain the text.
+/// Reason why a token is invalid. It never contains the token's text, which is secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text does not begin like a token.
     #[error("it does not begin with {TOKEN_PREFIX}")]
     Prefix,
-    /// The checksum differs.
+    /// The checksum is wrong: the token is truncated or mistyped.
     #[error("it is truncated or mistyped: its checksum is wrong")]
     Checksum,
-    /// The content has another format.
+    /// The checksum is correct, but the content has an unknown format.
     #[error("it was created by a newer version of sidecar")]
     Format,
-    /// An agent got the line of a guest.
+    /// A host's join line was expected, but this one is for a guest.
     #[error("it is a guest invitation, for `sidecar connect`")]
     OfGuest,
-    /// A guest got the line of a host.
+    /// A guest's join line was expected, but this one is for a host.
     #[error("it is a join line for a host")]
     OfHost,
 }

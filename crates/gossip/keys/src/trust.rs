@@ -23,8 +23,8 @@ use crate::{
     roster::{Expulsion, Guest, HostAction, Id, InvitationState, Roster},
 };
 
-/// How long an invitation admits the same host again. Without this limit, the host could bypass the
-/// retirement of a key.
+/// How long after redeeming an invitation a host may redeem it again. Without this limit, the host
+/// could keep fetching new keys with it after its own key was retired.
 const INVITATION_REUSE_WINDOW: Duration = Duration::from_secs(120);
 
 /// The access-control state that all agents of a cluster share.
@@ -36,12 +36,12 @@ pub struct Trust {
     pub roster: Roster,
 }
 
-/// The other side of a connection.
+/// The identity and the key proofs that the other side of a connection has presented.
 #[derive(Debug, Clone)]
 pub struct Peer {
     /// Fingerprint of the key that the peer authenticated with.
     pub fingerprint: Fingerprint,
-    /// The name that it claims.
+    /// The host name that the peer claims.
     pub name: String,
     /// The peer's proofs that it has gossip keys. Those for its valid keys come first, in keyring
     /// order.
@@ -86,7 +86,7 @@ pub enum Rejection {
     /// The server knows no guest with the client's key.
     #[error("it does not know the invitation in SIDECAR_JOIN")]
     UnknownGuest,
-    /// The server currently accepts no guests.
+    /// The server is starting, was expelled, or has no capacity for another guest.
     #[error("it is starting, was expelled, or has no room for another guest")]
     NotServing,
 }
@@ -305,7 +305,7 @@ impl Trust {
             made,
             host: name.to_owned(),
             fingerprints: [own].into(),
-            // Left empty, because this host no longer rotates keys.
+            // No keys are marked as compromised, because an expelled host does not rotate keys.
             compromised: BTreeSet::new(),
         };
         self.roster.expulsions.insert(own, expulsion);

@@ -69,7 +69,7 @@ fn adopt_newer_keys(trust: &mut Trust, theirs: KeyDocument) {
     }
 }
 
-/// Exchanges documents with a member. Both have the newer one afterwards.
+/// Exchanges key documents with a member. Both have the newer one afterwards.
 pub(crate) async fn exchange(
     store: &Arc<KeyStore>,
     member: &Member,

@@ -88,9 +88,9 @@ pub(crate) struct ManualKeyStatus {
     pub(crate) has_next: bool,
     /// Whether the host has the same primary key as the client.
     pub(crate) encrypts_with_key: bool,
-    /// Whether plain text is rejected.
+    /// Whether the host rejects gossip in plain text.
     pub(crate) verify_incoming: bool,
-    /// Whether gossip is sent encrypted.
+    /// Whether the host encrypts outgoing gossip.
     pub(crate) verify_outgoing: bool,
 }
 
@@ -112,7 +112,7 @@ impl ManualKeyStatus {
     }
 }
 
-/// Result of an exchange.
+/// Result of a successful key exchange with another agent.
 #[derive(Debug)]
 pub(crate) enum ExchangeOutcome {
     /// The peer has this agent's keys, or had newer ones, which this agent has adopted.
@@ -121,7 +121,7 @@ pub(crate) enum ExchangeOutcome {
     OwnKeys(ManualKeyStatus),
 }
 
-/// Error of an exchange.
+/// Error of a key exchange with another agent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExchangeError {
     /// The other host does not trust this one.
@@ -142,10 +142,10 @@ pub(crate) enum ExchangeError {
 /// The host that a client expects at an address.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ExpectedHost<'a> {
-    /// The host with this name. Its address may since have passed to a host of another cluster with
-    /// the same key.
+    /// Only the host with this name. The name is checked because the address may now belong to a
+    /// host of another cluster that has the same gossip key.
     Named(&'a str),
-    /// Any host, as for a seed.
+    /// Any host. Used for seeds, whose names are unknown.
     Any,
 }
 
@@ -231,7 +231,8 @@ impl KeyStore {
         // Authorise the peer before believing its rejection: an untrusted host must not convince
         // this one that it was expelled.
         self.trust().authorize(&peer).map_err(untrusted)?;
-        // An expulsion is final. A host that still accepts this one has just not heard of it yet.
+        // Record this host's expulsion as soon as one peer reports it. Peers that still accept this
+        // host have just not heard of the expulsion yet.
         if let Some(Rejection::Expelled(command)) = theirs.refusal.clone() {
             let own = self.identity().clone();
             self.update_async(move |trust| {
@@ -260,7 +261,8 @@ impl KeyStore {
         Ok(ExchangeOutcome::Shared(holding))
     }
 
-    /// Fetches the keys with this host's invitation, if its inviter is at this address.
+    /// Redeems this host's invitation for the gossip keys. Fails unless the host at `address` is
+    /// the inviter.
     pub(crate) async fn redeem_invitation(
         self: &Arc<Self>,
         address: SocketAddr,
@@ -446,12 +448,13 @@ fn compare_manual_keys(
     )
 }
 
-/// Serves incoming peer connections, with either source of keys.
+/// Serves incoming connections from other agents and guests. The variant depends on who manages
+/// this host's gossip keys.
 #[derive(Debug, Clone)]
 pub enum KeyServer {
-    /// Agent-managed keys, and the channel that receives guest connections.
+    /// Server for agent-managed keys. Guest connections are passed on through the channel.
     Store(Arc<KeyStore>, mpsc::Sender<IncomingGuest>),
-    /// Operator-managed keys, which are read from the gossip handle.
+    /// Server for operator-managed keys, which it reads from the gossip handle.
     OwnKeys(HostIdentity, Handle),
 }
 

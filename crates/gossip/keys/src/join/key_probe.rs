@@ -18,19 +18,19 @@ use tokio::{
 
 /// Timeout for the ping at one address.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum length of the response, an ack or an error.
+/// Maximum length of the response to the ping, which is an ack or an error message.
 const RESPONSE_BYTES_MAX: u64 = 4096;
 
 /// The member to ping.
 #[derive(Debug, Clone, Copy)]
 pub struct ProbeTarget<'a> {
-    /// Its gossip address.
+    /// The member's gossip address.
     pub address: SocketAddr,
     /// The member's name; empty to match any member.
     pub name: &'a str,
-    /// Name of its cluster.
+    /// Name of the member's cluster.
     pub cluster: &'a str,
-    /// Its gossip label.
+    /// The member's gossip label.
     pub label: &'a str,
 }
 

@@ -26,7 +26,7 @@ use crate::{
     trust::Rejection,
 };
 
-/// A host that tests a join line.
+/// A temporary key store with which this host tests a join line before adopting it.
 #[derive(Debug)]
 pub struct JoinCandidate {
     store: Arc<KeyStore>,
@@ -34,7 +34,7 @@ pub struct JoinCandidate {
     pub cluster: StoredKeysMatch,
 }
 
-/// A cluster's acceptance of a candidate.
+/// Result of a successful trial join: a member of the cluster has accepted this host.
 #[derive(Debug, Default)]
 pub struct Admission {
     /// Why the member could not connect back to the candidate, if it could not.
@@ -89,7 +89,7 @@ impl JoinCandidate {
             Ok(holding) => Ok(Admission {
                 cannot_connect: holding.cannot_connect,
             }),
-            // The inviter is the first seed in an invitation.
+            // Attribute the error to the inviter, which an invitation lists as its first seed.
             Err(RedeemError::Refused(error) | RedeemError::Unanswered(error)) => {
                 Err(seeds.first().map(|seed| (*seed, error)))
             }

@@ -14,9 +14,9 @@ use zeroize::Zeroizing;
 
 use crate::{random_bytes, store::state_files};
 
-/// Directory of proofs in the state directory.
+/// Name of the state directory's subdirectory in which CLI commands create their proof files.
 const PROOFS_DIR: &str = "key-changes";
-/// Number of random bytes in a proof.
+/// Number of random bytes in the name of a proof file.
 const PROOF_BYTES: usize = 16;
 /// Maximum length of a proof file's content.
 const CONTENT_BYTES_MAX: u64 = 64 << 10;
@@ -25,7 +25,7 @@ const CONTENT_BYTES_MAX: u64 = 64 << 10;
 /// until it is dropped.
 pub struct CommandProof {
     file: PathBuf,
-    /// The token that the command presents to the agent.
+    /// The proof file's random name, which the command presents to the agent as a token.
     pub text: String,
 }
 
@@ -72,7 +72,7 @@ impl Drop for CommandProof {
     }
 }
 
-/// Creates the directory of proofs. Returns whether it was missing.
+/// Creates the directory for proof files. Returns `false` if it exists or cannot be created.
 pub(crate) fn create_directory(state: &Path) -> bool {
     DirBuilder::new()
         .mode(0o700)
@@ -110,7 +110,7 @@ pub fn consume(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
     (bytes.len() == PROOF_BYTES).then_some(())?;
     let path = state.join(PROOFS_DIR).join(text);
     let file = File::open(&path).ok()?;
-    // Of two requests with one proof, only one can remove it.
+    // Removing the file makes the proof single-use: of two concurrent requests, only one succeeds.
     fs::remove_file(path).ok()?;
     let mut content = Zeroizing::new(Vec::new());
     file.take(CONTENT_BYTES_MAX)

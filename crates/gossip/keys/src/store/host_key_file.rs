@@ -42,7 +42,7 @@ struct HostKeyFile {
 struct StoredKeyPair {
     /// Seed of the Ed25519 pair, in base64.
     seed: String,
-    /// The join line for which the pair was generated.
+    /// Fingerprint of the join line for which the pair was generated.
     line: Option<Id>,
 }
 

@@ -1,4 +1,5 @@
-//! The keys and the roster of an agent that was started with a join token: in use, and on disk.
+//! Holds the gossip keys and the roster of an agent that was started with a join token, and saves
+//! them to the state directory.
 
 pub mod command_proof;
 pub(crate) mod host_key_file;
@@ -42,16 +43,16 @@ use crate::{
 /// ones count as offline.
 const SYNCED_FOLLOWERS_MAX: usize = 1024;
 
-/// The keys of this agent.
+/// This agent's gossip keys and roster. Changes are applied to gossip and saved to disk.
 #[derive(Debug)]
 pub struct KeyStore {
     directory: StateDirectory,
     token: JoinToken,
     own: HostIdentity,
     trust_tx: watch::Sender<Arc<Trust>>,
-    /// Held while the keys or the roster are being modified.
+    /// Lock that is held while the keys or the roster are being modified.
     changing: Mutex<()>,
-    /// Locked while the files are written.
+    /// The keys and roster last written to disk. Locked while the files are written.
     saved: Mutex<SavedState>,
     /// Names of the members whose last exchange has failed.
     missed: Mutex<BTreeSet<String>>,
@@ -65,11 +66,13 @@ pub struct KeyStore {
     /// Whether this host is asking another cluster for admission. Two hosts that admitted each
     /// other at once would both be left without keys.
     pub(crate) is_switching_cluster: AtomicBool,
-    /// Set only in the temporary store that tests a join line; see [`crate::join::trial_join`].
+    /// Gossip handle and address of the running agent. Set only in the temporary store that tests a
+    /// join line; see [`crate::join::trial_join`].
     pub(crate) candidacy: Option<TrialJoinContext>,
-    /// Set once gossip has started.
+    /// Handle of the gossip member; set once gossip has started.
     gossip: OnceLock<Handle>,
-    /// Set once peers start testing whether this host is reachable.
+    /// Tells whether this host is a full member or detached. Set once peers start testing whether
+    /// it is reachable.
     attachment_rx: OnceLock<watch::Receiver<Attachment>>,
 }
 
@@ -170,7 +173,7 @@ impl KeyStore {
         self.trust_tx.subscribe()
     }
 
-    /// Returns the current document.
+    /// Returns the current key document.
     pub fn key_document(&self) -> KeyDocument {
         self.trust_tx.borrow().document.clone()
     }
@@ -247,7 +250,7 @@ impl KeyStore {
         }
     }
 
-    /// Returns the command that has expelled this host, if it knows of one.
+    /// Returns who expelled this host and when, if this host knows that it was expelled.
     pub(crate) fn own_expulsion(&self) -> Option<HostAction> {
         let trust = self.trust();
         let expulsion = trust.roster.expulsion_of(self.own.fingerprint)?;
@@ -380,7 +383,7 @@ impl KeyStore {
         self.directory.can_save()
     }
 
-    /// Writes all that has changed. Blocks.
+    /// Saves the keys and the roster, including its host list, if they have changed. Blocks.
     pub(crate) fn save_all(&self) {
         self.save(Roster::eq);
     }
@@ -461,8 +464,8 @@ impl KeyStore {
             .filter(|(id, _)| !before.roster.expulsions.contains_key(id))
             .peekable();
         if new.peek().is_some() {
-            // Ban before installing the keys, or this host would gossip about a member that the
-            // others have removed.
+            // Ban the expelled hosts before installing the keys. Otherwise this host would gossip
+            // about a member that the others have removed.
             self.ban_expelled(gossip, &after.roster);
         }
         for (_, expulsion) in new {

@@ -27,18 +27,18 @@ use crate::{
 /// The settings by which other agents know a host.
 #[derive(Debug, Clone, Copy)]
 pub struct HostSettings<'a> {
-    /// Its name.
+    /// The host's name.
     pub name: &'a str,
-    /// Its advertised address.
+    /// The host's advertised address.
     pub ip: IpAddr,
-    /// Name of its cluster.
+    /// Name of the host's cluster.
     pub cluster: &'a str,
-    /// Its gossip label.
+    /// The cluster's gossip label.
     pub label: &'a str,
 }
 
-/// Loads the key pair of a host whose operator manages its gossip keys. Returns the host, and the
-/// seed of its pair. Blocks.
+/// Loads the key pair of a host whose operator manages its gossip keys. Returns the host's identity
+/// and the seed of its key pair. Blocks.
 ///
 /// # Errors
 /// If the system has no random numbers.
@@ -76,7 +76,7 @@ pub enum StoredKeysMatch {
 #[derive(Debug)]
 pub(crate) struct StartupState {
     pub(crate) own: HostIdentity,
-    /// Seed of the host's pair.
+    /// Seed of the host's key pair.
     pub(crate) seed: TunnelKey,
     pub(crate) trust: Trust,
     pub(crate) cluster: StoredKeysMatch,

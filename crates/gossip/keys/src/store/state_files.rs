@@ -25,7 +25,8 @@ pub(crate) const KEYS_STATE_FILE: StateFile = StateFile {
     kind: RetentionPolicy::Secret,
     loss_effect: "the agent uses the key in its join line",
 };
-/// The roster has its own file, so that a downgraded agent leaves it alone.
+/// The file with the roster. It is separate from the key file, so that a downgraded agent leaves it
+/// alone.
 const ROSTER_STATE_FILE: StateFile = StateFile {
     name: "roster.json",
     version: 1,
@@ -49,7 +50,8 @@ pub fn read_stored_keys(directory: &Path) -> io::Result<Option<StoredKeys>> {
     KEYS_STATE_FILE.read(directory, parse_keys)
 }
 
-/// Stores the keys of a new cluster. Keeps a copy of those of an earlier one.
+/// Stores the keys of a new cluster. Backs up any previous key file, and deletes the previous
+/// roster.
 ///
 /// # Errors
 /// If the files cannot be written.
