@@ -28,10 +28,12 @@ const DATAGRAM_BYTES_MAX: usize = 65_536;
 /// Maximum datagrams read per event-loop iteration; a few milliseconds of work.
 const DATAGRAMS_PER_ITERATION: usize = 256;
 
-/// Maximum datagrams read before due timers fire. More than a full socket buffer holds.
+/// Maximum number of datagrams read before due timers fire. Large enough to drain a full socket
+/// buffer.
 const DATAGRAMS_BEFORE_TIMERS: usize = 8192;
 
-/// Maximum number of queued commands of the application and of streams.
+/// Maximum number of commands that the application and the stream tasks may queue for the core
+/// task.
 const QUEUED_COMMANDS_MAX: usize = 4096;
 
 /// Maximum commands handled per event-loop iteration.
@@ -101,7 +103,7 @@ pub(super) struct CoreTask {
     members_tx: watch::Sender<Arc<Vec<Member>>>,
     members_version: u64,
     udp_closed_version: u64,
-    /// Notified when the leave message has been sent.
+    /// Callers of `Handle::leave`, to be notified when the leave message has been sent.
     pub(super) leave_waiters: Vec<oneshot::Sender<()>>,
     stats: Arc<SharedStats>,
     streams: Arc<Streams>,

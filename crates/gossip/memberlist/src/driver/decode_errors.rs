@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 use crate::wire::WireError;
 use crate::wire::error::EncryptionProblem;
 
-/// An error is logged again only after this long without one of the same kind from the same
-/// address.
+/// How long an address must cause no error of a kind before that kind is logged for it again.
 const LOG_SUPPRESSION_PERIOD: Duration = Duration::from_secs(3600);
-/// Maximum number of remembered kinds and addresses. Beyond it, new ones are not logged until old
-/// ones expire.
+/// Maximum number of remembered (error kind, address) pairs. Beyond it, errors for new pairs are
+/// not logged until old pairs expire.
 const ERRORS_REMEMBERED_MAX: usize = 1024;
 
 /// Error kind for input that none of the local keys decrypts.
@@ -54,7 +53,7 @@ pub(super) struct ErrorLog {
 }
 
 impl ErrorLog {
-    /// Logs an error if it is the first of this kind from this peer within
+    /// Logs an error, unless this peer caused one of the same kind within the last
     /// [`LOG_SUPPRESSION_PERIOD`].
     pub(super) fn record(&self, kind: &'static str, peer: SocketAddr, reason: &dyn Display) {
         let history = self.history.lock();

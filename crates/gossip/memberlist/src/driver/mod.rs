@@ -123,17 +123,17 @@ pub enum StartError {
     /// The TCP listener could not be opened, most often because the port is taken.
     #[error("cannot listen on tcp {addr}: {source}")]
     Tcp {
-        /// Requested address.
+        /// The address that could not be bound.
         addr: SocketAddr,
-        /// Cause.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The UDP socket could not be opened, most often because the port is taken.
     #[error("cannot bind udp {addr}: {source}")]
     Udp {
-        /// Requested address.
+        /// The address that could not be bound.
         addr: SocketAddr,
-        /// Cause.
+        /// The operating system's error.
         source: io::Error,
     },
 }
@@ -284,12 +284,12 @@ impl Handle {
     /// Changes the advertised address and announces it to peers. See [`Node::set_advertise`].
     pub async fn set_advertise(&self, advertise: IpAddr) {
         let change = move |core: &mut CoreTask, now| core.node.set_advertise(now, advertise);
-        // The core is gone only after a shutdown, when no peer needs the address.
+        // Sending fails only after a shutdown, when no peer needs the address.
         let _ = self.inner.core.send(change).await;
     }
 
-    /// Replaces the banned members, see [`Node::ban`]. Never waits: returns `false` if the command
-    /// queue is full.
+    /// Replaces the ban list, see [`Node::ban`]. Never waits: returns `false` if the command queue
+    /// is full.
     pub fn ban(&self, marks: Vec<Bytes>) -> bool {
         let ban = move |core: &mut CoreTask, now| core.node.ban(now, marks);
         self.inner.core.try_send(ban)
@@ -306,7 +306,7 @@ impl Handle {
     /// Replaces the seeds that are retried, see [`Node::set_seeds`].
     pub async fn set_seeds(&self, seeds: Vec<SocketAddr>) {
         let replace = move |core: &mut CoreTask, now| core.node.set_seeds(now, &seeds);
-        // The core is gone only after a shutdown.
+        // Ignore the error: the core task stops only at shutdown.
         let _ = self.inner.core.send(replace).await;
     }
 
@@ -315,7 +315,7 @@ impl Handle {
     pub async fn join(&self, seeds: &[SocketAddr]) -> JoinOutcome {
         let addresses = seeds.to_vec();
         let remember = move |core: &mut CoreTask, now| core.node.add_seeds(now, &addresses);
-        // The core is gone only after a shutdown; the exchanges below then report it.
+        // Sending fails only after a shutdown, which the exchanges below then report.
         let _ = self.inner.core.send(remember).await;
         let exchanges: Vec<_> = seeds
             .iter()
@@ -350,14 +350,15 @@ impl Handle {
             .core
             .call(|core, now| core.node.lost_members(now))
             .await;
-        // The core is gone only after a shutdown.
+        // Ignore the error: the core task stops only at shutdown.
         lost.unwrap_or_default()
     }
 
-    /// Retries members of an earlier run, as if they had failed in this one.
+    /// Adds members from an earlier run of this process, which are then retried as if they had
+    /// failed in this run.
     pub async fn add_lost_members(&self, lost: Vec<LostMember>) {
         let add = move |core: &mut CoreTask, now| core.node.add_lost_members(now, lost);
-        // The core is gone only after a shutdown.
+        // Ignore the error: the core task stops only at shutdown.
         let _ = self.inner.core.send(add).await;
     }
 
@@ -377,7 +378,7 @@ impl Handle {
         }]);
     }
 
-    /// Joins a node in the background. It does not become a seed.
+    /// Joins the node at this address in the background, without remembering it as a seed.
     pub fn join_once(&self, node: SocketAddr) {
         self.spawn_requests(vec![StreamRequest::join(node)]);
     }
@@ -422,7 +423,7 @@ impl Handle {
             true => core.node.detach(now),
             false => core.node.attach(now),
         };
-        // The core is gone only after a shutdown.
+        // Ignore the error: the core task stops only at shutdown.
         let _ = self.inner.core.send(change).await;
     }
 
@@ -450,14 +451,14 @@ impl Handle {
     /// Returns the digest of the member table, see [`Node::table_digest`].
     pub async fn table_digest(&self) -> u64 {
         let digest = self.inner.core.call(|core, _| core.node.table_digest());
-        // The core is gone only after a shutdown.
+        // Ignore the error: the core task stops only at shutdown.
         digest.await.unwrap_or_default()
     }
 
     /// Returns the addresses of the seeds.
     pub async fn seeds(&self) -> Vec<SocketAddr> {
         let seeds = self.inner.core.call(|core, _| core.node.seeds());
-        // The core is gone only after a shutdown.
+        // Ignore the error: the core task stops only at shutdown.
         seeds.await.unwrap_or_default()
     }
 
@@ -504,14 +505,15 @@ impl Handle {
         self.inner.stats.tcp_only_members()
     }
 
-    /// See [`Node::take_missed_pings`].
+    /// Returns and clears the names of members that missed a direct ping although they are up; see
+    /// [`Node::take_missed_pings`].
     pub async fn take_missed_pings(&self) -> BTreeSet<String> {
         let unanswered = self
             .inner
             .core
             .call(|core, _| core.node.take_missed_pings())
             .await;
-        // The core is gone only after a shutdown.
+        // Ignore the error: the core task stops only at shutdown.
         unanswered.unwrap_or_default()
     }
 

@@ -31,7 +31,7 @@ pub struct Stats {
     pub streams_refused: u64,
     /// Connections closed because their source is in no allowed network.
     pub streams_not_allowed: u64,
-    /// Connections opened by this node.
+    /// Connection attempts by this node, except those that timed out.
     pub streams_out: u64,
     /// Connections that failed: unreachable, too slow, over budget or unreadable.
     pub streams_failed: u64,
@@ -55,9 +55,9 @@ pub struct Stats {
     pub messages_dropped: u64,
     /// Remote states dropped because the application's event channel was full.
     pub states_dropped: u64,
-    /// Broadcasts of the application dropped because the command queue of the core was full.
+    /// Application broadcasts dropped because the core task's command queue was full.
     pub broadcasts_dropped: u64,
-    /// Unreadable input by kind, of datagrams and streams.
+    /// Number of errors in received datagrams and on streams, by error kind.
     pub malformed: BTreeMap<&'static str, u64>,
     /// Counters of the state machine.
     pub node: Counters,
@@ -91,7 +91,7 @@ impl SharedStats {
         stats.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Counts and logs input of a peer that cannot be used.
+    /// Counts and logs unusable input from a peer.
     pub(super) fn record_error(&self, kind: &'static str, peer: SocketAddr, reason: &dyn Display) {
         self.update(|stats| *stats.malformed.entry(kind).or_default() += 1);
         self.error_log.record(kind, peer, reason);

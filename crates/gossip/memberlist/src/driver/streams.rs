@@ -46,7 +46,7 @@ const INBOUND_EXCHANGES_MAX: usize = 32;
 /// Maximum number of outgoing connections.
 const OUTBOUND_CONNECTIONS_MAX: usize = 64;
 
-/// State shared by all connections.
+/// Settings, limits and handles that all TCP connection tasks share.
 pub(super) struct Streams {
     config: Config,
     delegate: Arc<dyn Delegate>,
@@ -67,7 +67,7 @@ impl std::fmt::Debug for Streams {
     }
 }
 
-/// A state exchange, as seen from this node.
+/// Parameters that determine what this node sends in one state exchange.
 struct Exchange {
     join: bool,
     /// Whether this node may omit its member table.

@@ -31,16 +31,16 @@ use crate::wire::message::{
 /// How long messages from a node of another cluster are dropped. Covers that node's suspicion
 /// timeout for this one, plus the time for which it gossips to dead members.
 const FOREIGN_NODE_TTL: Duration = Duration::from_secs(60);
-/// Minimum interval between exchanges with members that do not know this node. Behind NAT, no
-/// member does.
+/// Minimum interval between state exchanges with members that do not know this node. The limit
+/// matters behind NAT, where no member recognises this node's source address.
 const SELF_INTRODUCTION_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// The peer of a state exchange belongs to another cluster. Its state must not be merged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("it belongs to another cluster of the same name")]
 pub struct OtherClusterError {
-    /// Reply that tells the peer the local identity and no other member. Without one the connection
-    /// is closed.
+    /// Reply to send to the peer: only this node's row, which carries its cluster identity. If
+    /// `None`, the connection is closed without a reply.
     pub reply: Option<PushPull>,
 }
 
@@ -180,7 +180,8 @@ impl Node {
                     || own.cluster.is_none() && table.nodes.iter().any(has_own_settings))
     }
 
-    /// Whether the announcement of another node may enter the table.
+    /// Whether another node's alive message may be applied to the member table. As a side effect,
+    /// this may adopt that node's cluster identity, or evict it if it has changed clusters.
     pub(super) fn admit_alive(&mut self, now: Instant, alive: &Alive) -> bool {
         if self.is_banned(&alive.meta) {
             return false;
@@ -295,7 +296,7 @@ impl Node {
         }
     }
 
-    /// Sends an ack with the local identity, and without gossip.
+    /// Sends an ack whose payload is this node's cluster identity, without piggybacked broadcasts.
     pub(super) fn send_identity(&mut self, to: SocketAddr, seq_no: u32) {
         let cluster = self.cluster().map_or(0, |cluster| cluster.0.get());
         let payload = cluster.to_be_bytes().to_vec().into();

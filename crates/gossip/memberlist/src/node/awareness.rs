@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// A score in `0..max`. Higher is worse.
+/// The local health score, in `0..max`. Higher is worse.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Awareness {
     score: u32,
@@ -11,7 +11,7 @@ pub(super) struct Awareness {
 }
 
 impl Awareness {
-    /// `max` is the upper limit plus one, at least 1.
+    /// Creates a score of 0 that always stays below `max`, which must be at least 1.
     pub(super) fn new(max: u32) -> Self {
         Self { score: 0, max }
     }

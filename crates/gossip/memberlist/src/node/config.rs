@@ -69,8 +69,8 @@ pub struct Config {
     /// How the cluster identity is encoded in member metadata. Cluster identities are enabled if
     /// this codec can decode `meta`. Default none, since Go does not support them.
     pub membership: Option<MembershipCodec>,
-    /// Members of a cluster that this node may have left. Their messages are dropped for a minute,
-    /// or until a seed lists them. Default none.
+    /// Addresses of the members of a cluster that this node may have left. Their messages are
+    /// dropped for a minute, or until a seed lists them. Default none.
     pub outsiders: Vec<SocketAddr>,
     /// Delegate protocol versions: minimum, maximum, spoken. Push/pull fails between members with
     /// disjoint ranges. Serf agents use 2, 5, 5. Default 0, 0, 0.
@@ -81,11 +81,11 @@ pub struct Config {
     /// just reserves space for their overhead. Default none, since Go Sidecar does not support
     /// keys.
     pub keyring: Option<Keyring>,
-    /// With keys: reject plaintext. Default yes; no while keys are rolled out to a plaintext
-    /// cluster.
+    /// Whether to reject plaintext if there are keys. Default yes; turn it off while keys are
+    /// rolled out to a plaintext cluster.
     pub verify_incoming: bool,
-    /// With keys: encrypt outgoing traffic. Default yes; no while keys are rolled out to a
-    /// plaintext cluster.
+    /// Whether to encrypt outgoing traffic if there are keys. Default yes; turn it off while keys
+    /// are rolled out to a plaintext cluster.
     pub verify_outgoing: bool,
     /// Label in front of all traffic, at most 255 bytes. Traffic with another label is dropped.
     /// Default none, since Go Sidecar and HashiCorp before 0.3 do not support labels.
@@ -97,14 +97,15 @@ pub struct Config {
 
     /// Time between gossip rounds; zero turns gossip off. Default 200 ms.
     pub gossip_interval: Duration,
-    /// Packets sent to each target per gossip round. Default 15.
+    /// Maximum number of packets sent to each target per gossip round. Default 15.
     pub gossip_messages: usize,
     /// Members gossiped to per round. Default 3.
     pub gossip_nodes: usize,
     /// Time for which dead members still receive gossip, so that they can refute, and the age at
     /// which they are reaped. Default 30 s.
     pub gossip_to_the_dead: Duration,
-    /// Each broadcast is transmitted this × ⌈log10(members + 1)⌉ times. Default 4.
+    /// Retransmit multiplier: each broadcast is transmitted `retransmit_mult` × ⌈log10(members +
+    /// 1)⌉ times. Default 4.
     pub retransmit_mult: u32,
     /// Bytes per gossip interval for broadcasts that are sent at once instead of with the next
     /// round. Default 64 KiB.
@@ -138,12 +139,13 @@ pub struct Config {
     /// slower. Default 8.
     pub awareness_max_multiplier: u32,
 
-    /// The minimum suspicion timeout is this × log10(members) × `probe_interval`. Default 5.
+    /// Suspicion multiplier: the minimum suspicion timeout is `suspicion_mult` × max(1,
+    /// log10(members)) × `probe_interval`. Default 5.
     pub suspicion_mult: u32,
     /// Maximum suspicion timeout, as a multiple of the minimum. Default 6.
     pub suspicion_max_timeout_mult: u32,
-    /// After this time a dead member's name may be taken over from another address. Default
-    /// 30 s; zero: never. A member that left can be replaced at once.
+    /// Time after a member's death from which a node at another address may take over its name.
+    /// Default 30 s; zero: never. A member that left can be replaced at once.
     pub dead_node_reclaim: Duration,
 
     /// Size limit of a datagram, label and encryption included, in bytes. The longest possible
@@ -163,7 +165,7 @@ pub struct Config {
     /// Limit on user messages waiting for the application; newer ones are dropped and counted when
     /// it is reached. Default 1024.
     pub handoff_queue_depth: usize,
-    /// Seed of all random choices. Equal seeds and equal inputs give equal behaviour.
+    /// Seed of the random number generator. Equal seeds and equal inputs give equal behaviour.
     pub seed: u64,
 }
 
@@ -191,9 +193,9 @@ pub enum ConfigError {
          announcement must fit, with cluster name, label and encryption)"
     )]
     UdpBufferSize {
-        /// Configured value.
+        /// The configured `udp_buffer_size`.
         bytes: usize,
-        /// Minimum with the other settings.
+        /// Smallest valid size, given the cluster name, label and keys.
         min: usize,
     },
     /// A multiplier, count or timeout is zero where zero has no meaning.
@@ -208,7 +210,7 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// The LAN profile of Go Sidecar.
+    /// Returns the default settings, which are those of Go Sidecar's LAN profile.
     pub fn lan(name: impl Into<String>, advertise: IpAddr) -> Self {
         Self {
             name: name.into(),
@@ -255,7 +257,7 @@ impl Config {
         }
     }
 
-    /// Checks every range.
+    /// Checks that every setting is within its range.
     ///
     /// # Errors
     /// The first setting that is out of range.

@@ -39,17 +39,17 @@ const MOVE_TARGETS_MAX: usize = 1024;
 /// An address conflict under examination.
 #[derive(Debug)]
 pub(super) struct AddressConflict {
-    /// The announcement from the other address.
+    /// The alive message that claims the name for another address.
     claim: Alive,
-    /// The old address. In a conflict over the local name, this is the announced address, because
-    /// the local address counts as the new one.
+    /// The node's old address. In a conflict over the local name, this is the address in `claim`,
+    /// because the local address counts as the new one.
     old: DisputedAddr,
-    /// The new address; `None` for the local name.
+    /// The node's new address; `None` in a conflict over the local name.
     new: Option<DisputedAddr>,
     pings: u32,
 }
 
-/// An address that is pinged.
+/// One of the two addresses in a conflict, and the state of the pings to it.
 #[derive(Debug)]
 struct DisputedAddr {
     addr: SocketAddr,
@@ -130,7 +130,7 @@ impl Node {
         })
     }
 
-    /// Conflicts under examination.
+    /// Number of address conflicts under examination.
     #[cfg(feature = "sim")]
     pub(crate) fn address_conflicts_len(&self) -> usize {
         self.address_conflicts.len()
@@ -157,7 +157,7 @@ impl Node {
         for (to, seq_no) in silent {
             let ping = Ping::new(seq_no, name.to_owned());
             if pings == PINGS_PER_ADDR / 2 && self.config.tcp_pings {
-                // A firewall may drop only datagrams.
+                // Also ping by TCP, in case a firewall drops only UDP.
                 self.requests.push_back(StreamRequest::Ping {
                     to,
                     ping: ping.clone(),
@@ -236,7 +236,7 @@ impl Node {
         }
     }
 
-    /// Moves another node to the address of its newer announcement.
+    /// Changes another node's address in the table to the one in `claim`, and announces the move.
     fn apply_move(&mut self, now: Instant, claim: Alive) {
         let name = claim.node.clone();
         let Some(entry) = self.table.find_mut(&name) else {

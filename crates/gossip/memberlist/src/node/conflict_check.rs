@@ -38,7 +38,7 @@ const PENDING_CHECKS_MAX: usize = 64;
 const MASS_REJOIN_THRESHOLD: usize = 3;
 const MASS_REJOIN_WINDOW: Duration = Duration::from_secs(10);
 
-/// A row that contradicts the local table.
+/// A row of a peer's member table that contradicts the local table.
 #[derive(Debug)]
 struct ConflictingRow {
     name: String,
@@ -60,8 +60,8 @@ struct PendingCheck {
 /// State of the checks on push/pull rows and dead messages that contradict the local table.
 #[derive(Debug, Default)]
 pub(super) struct ConflictChecks {
-    /// Number of contradicting rows seen in the table being merged; `sampled` holds a sample of
-    /// them.
+    /// Number of contradicting rows seen in the peer's member table that is being merged. `sampled`
+    /// holds a random sample of them.
     rows_seen: usize,
     sampled: Vec<ConflictingRow>,
     pending: BTreeMap<String, PendingCheck>,

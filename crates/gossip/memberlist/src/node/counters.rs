@@ -24,7 +24,7 @@ pub struct Counters {
     pub acks_unknown: u64,
     /// Pings that were ignored because they named another node.
     pub pings_for_others: u64,
-    /// Pings and relay requests beyond the fourth in one datagram.
+    /// Pings and relay requests dropped because their datagram had more than four.
     pub requests_over_limit: u64,
     /// Relay requests rejected because the target was unknown or the limit was reached.
     pub relays_refused: u64,
@@ -49,7 +49,8 @@ pub struct Counters {
     pub irrefutable_refused: u64,
     /// Suspect messages resent to restarted members that did not know of them.
     pub accusations_repeated: u64,
-    /// Members contacted directly because a peer's member table listed them as dead.
+    /// Members contacted directly to verify a dead message, or a peer's member table that listed
+    /// them as suspect or dead.
     pub accused_asked: u64,
     /// Directly contacted members that refuted the report in time.
     pub accused_answered: u64,
@@ -62,8 +63,7 @@ pub struct Counters {
     pub suspects_reminded: u64,
     /// Announcements of a name from a second address.
     pub conflicts: u64,
-    /// Nodes that moved to another address, this one included, as far as this node detected it
-    /// itself.
+    /// Address changes that this node detected and announced, including its own.
     pub moves: u64,
     /// New members rejected because the table was full.
     pub members_refused: u64,
@@ -71,7 +71,7 @@ pub struct Counters {
     pub merges: u64,
     /// State exchanges rejected because of incompatible protocol versions.
     pub merges_refused: u64,
-    /// Pauses of this process that were long enough to distrust its timers.
+    /// Stalls of this process that were long enough to make it extend its suspicion timeouts.
     pub late_wakeups: u64,
     /// Failed members and missing seeds that were contacted again.
     pub rejoin_attempts: u64,
@@ -89,7 +89,7 @@ pub struct Counters {
     pub messages_wanted: u64,
     /// Requests for messages that were repeated because no response arrived.
     pub messages_wanted_again: u64,
-    /// State exchanges requested because messages with known IDs did not arrive.
+    /// State exchanges started because requested messages did not arrive.
     pub messages_given_up: u64,
     /// Messages sent to members that requested them.
     pub messages_fetched: u64,

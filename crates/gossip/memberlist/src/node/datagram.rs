@@ -9,11 +9,11 @@ use super::{Node, Transmit};
 use crate::wire::encode_message;
 use crate::wire::message::{FailureReport, Message};
 
-/// Header of a compound message: type and count.
+/// Size of a compound message's header: its type and its number of parts.
 pub(super) const COMPOUND_HEADER_BYTES: usize = 2;
-/// Overhead of a part of a compound message.
+/// Size of the length field that each part adds to a compound message.
 pub(super) const PART_OVERHEAD_BYTES: usize = 2;
-/// Type byte of a user message.
+/// Size of a user message's type byte.
 pub(super) const USER_TYPE_BYTES: usize = 1;
 
 /// Protocol version from which a node verifies a checksum in front of a datagram.
@@ -38,7 +38,7 @@ impl Node {
         }
     }
 
-    /// Sends the packet to each of `targets` and starts a new one.
+    /// Sends the packet under construction to each of `targets`, and clears it.
     pub(super) fn send_to_all(&mut self, targets: &[GossipTarget]) {
         let [mut plain, mut checked]: [Option<Bytes>; 2] = [None, None];
         for &GossipTarget { to, crc, .. } in targets {
@@ -54,7 +54,7 @@ impl Node {
         self.packet.clear();
     }
 
-    /// Sends the packet and starts a new one.
+    /// Sends the packet under construction, and clears it.
     pub(super) fn send_packet(&mut self, to: SocketAddr, crc: bool) {
         let bytes = self.packet.finish(self.config.compression, crc).into();
         self.transmits.push_back(Transmit { to, bytes });

@@ -19,7 +19,8 @@ use super::timers::Timers;
 use super::{Event, Member, Node, StreamRequest};
 use crate::wire::message::{Alive, FailureReport, Message, NodeState, PushNode, socket_addr};
 
-/// Members that receive the leave message directly. The others receive it by gossip.
+/// Maximum number of members that receive the leave message directly. The others receive it by
+/// gossip.
 const LEAVE_RECIPIENTS_MAX: usize = 1024;
 
 impl Node {
@@ -144,7 +145,7 @@ impl Node {
             self.events
                 .push_back(Event::Left(Member { state, ..member }));
         }
-        // Expire here, because a detached node runs no rejoin timer.
+        // Expire old lost members here, because a detached node runs no rejoin timer.
         self.rejoin.expire(now);
         self.members_version += 1;
         if let Some(incarnation) = listed_at {

@@ -18,7 +18,8 @@ use super::{Node, STREAM_USER_BYTES_MAX, StreamRequest, UserBroadcastKey, lazy_p
 use crate::wire::limits::COMPOUND_PARTS_MAX;
 use crate::wire::message::{Message, MessageRef, NodeState};
 
-/// Live members that receive an oversized broadcast by stream. The others receive it by push/pull.
+/// Number of live members that receive an oversized broadcast by stream. The others receive it by
+/// push/pull.
 const STREAM_BROADCAST_TARGETS: usize = 3;
 
 /// Limit on the total size of queued user broadcasts, in bytes.
@@ -42,8 +43,8 @@ pub(super) struct EagerBroadcast {
 impl Node {
     /// Sends an application message to all members: at once to a few, then by gossip until its
     /// transmit count is sufficient for the size of the cluster. A message with a `key` replaces an
-    /// older one of that key that is still queued. It joins the gossip round after the latest time
-    /// passed to the node, see [`Node::advance_clock`].
+    /// older one of that key that is still queued. The next gossip round is scheduled by the node's
+    /// clock; see [`Node::advance_clock`].
     pub fn broadcast(&mut self, key: Option<String>, payload: Bytes) {
         self.broadcast_with(key, payload, &Priority::default());
     }
@@ -152,7 +153,8 @@ impl Node {
         if targets.is_empty() {
             return false;
         }
-        // Members with lazy push request the contents that they lack. The others need them all.
+        // Send full messages only if a target lacks lazy push. Targets with lazy push get the IDs
+        // below, and request what they lack.
         if targets.iter().any(|target| !target.supports_lazy_push) {
             for _ in 0..self.config.gossip_messages {
                 self.add_broadcasts(self.packet_budget - COMPOUND_HEADER_BYTES);
@@ -189,9 +191,9 @@ impl Node {
             return;
         }
         let budget = self.config.eager_bytes_per_interval;
-        // Enough members for the larger fanout below.
+        // Sample enough members for the doubled fanout that is used while traffic is low.
         let sample = self.sample_live_members(2 * self.config.gossip_nodes);
-        // The loop leaves no broadcast waiting, urgent or not.
+        // The loop below always empties `eager`, so no urgent broadcast remains.
         self.eager_urgent = 0;
         while let Some(first) = self.eager.pop_front() {
             let size = self.pack_eager(&first);
@@ -249,19 +251,20 @@ impl Node {
             .collect()
     }
 
-    /// Adds broadcasts of up to `free` bytes to the packet, those of the protocol first.
+    /// Adds broadcasts of up to `free` bytes to the packet, membership messages first.
     fn add_broadcasts(&mut self, free: usize) {
         let mut free = self.add_protocol_broadcasts(free);
         let count = COMPOUND_PARTS_MAX - self.packet.len();
         for (part, lazy_push_only) in self.user.take(&mut free, PART_OVERHEAD_BYTES, count) {
-            // Some receivers of this packet do not support lazy push.
+            // Skip short forms, since some receivers of this packet may not support lazy push.
             if !lazy_push_only {
                 self.packet.push(part);
             }
         }
     }
 
-    /// Adds only broadcasts of the protocol. Returns how many of the `free` bytes are left.
+    /// Adds queued membership messages to the packet. Returns how many of the `free` bytes are
+    /// left.
     pub(super) fn add_protocol_broadcasts(&mut self, mut free: usize) -> usize {
         let count = COMPOUND_PARTS_MAX - self.packet.len();
         for (part, _) in self.membership.take(&mut free, PART_OVERHEAD_BYTES, count) {

@@ -38,7 +38,8 @@ const CLUSTER_SWITCH_DELAY: Duration = Duration::from_millis(300);
 pub(super) struct ClusterIdentityState {
     /// This node's membership; `None` if cluster identities are disabled.
     pub(super) own: Option<Membership>,
-    /// End of [`CLUSTER_FORMATION_TIMEOUT`]; `None` after a start with a stored identity.
+    /// Time until which this node waits for missing seeds ([`CLUSTER_FORMATION_TIMEOUT`]); `None`
+    /// after a start with a stored identity.
     pub(super) forming_until: Option<Instant>,
     /// Addresses in other clusters, with the time until which their messages are dropped.
     pub(super) outsiders: BTreeMap<SocketAddr, Instant>,
@@ -127,7 +128,8 @@ impl Node {
         self.announce_self(Urgency::Immediate);
     }
 
-    /// Leaves the present cluster, forgets it, and joins the seeds as a member of `cluster`.
+    /// Leaves the current cluster, forgets its members, and joins the seeds as a member of
+    /// `cluster`.
     pub(super) fn move_to_cluster(&mut self, now: Instant, cluster: ClusterId) {
         let leave = FailureReport::leave(&self.config.name, self.incarnation);
         let leave = [self.encode(&Message::Dead(leave))];

@@ -6,7 +6,7 @@
 //!
 //! 1. Each member that first receives it relays it at once to six random members, or to three under
 //!    load. This misses one member in four hundred, or one in twenty under load.
-//! 2. The next twelve gossip rounds advertise its ID (*IHAVE*).
+//! 2. Up to twelve gossip rounds then advertise its ID (*IHAVE*).
 //! 3. A member that lacks the message requests it (*IWANT*), up to six times. After that it falls
 //!    back to a state exchange.
 //!
@@ -41,9 +41,9 @@ const IWANT: u8 = b'W';
 const HEADER_BYTES: usize = 2;
 const MESSAGE_ID_BYTES: usize = size_of::<u32>();
 
-/// Number of gossip rounds that advertise a message's ID. The count restarts when a member requests
-/// the message. With twelve rounds, each member receives the ID about 36 times. That reaches all of
-/// several thousand members even if a third of all datagrams is lost.
+/// Maximum number of gossip rounds that advertise a message's ID. The count restarts when a member
+/// requests the message. With twelve rounds, each member receives the ID about 36 times. That
+/// reaches all of several thousand members even if a third of all datagrams is lost.
 const ADVERTISE_ROUNDS_MAX: u32 = 12;
 
 /// Limit on message IDs sent in one round.
@@ -63,10 +63,11 @@ const REQUESTERS_MAX: usize = 32;
 /// received again.
 const PENDING_REQUESTS_MAX: usize = 4096;
 
-/// Number of requests for a message before a state exchange replaces them.
+/// Number of requests for a missing message before falling back to a state exchange.
 const REQUEST_ATTEMPTS_MAX: u8 = 6;
 
-/// Minimum time between state exchanges that replace requests.
+/// Minimum interval between the state exchanges that are started because requested messages did not
+/// arrive.
 const PUSH_PULL_FALLBACK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// A missing message that was requested.
@@ -81,12 +82,13 @@ struct MessageRequest {
 /// Lazy push state: messages seen, requested and advertised.
 #[derive(Debug, Default)]
 pub(super) struct LazyPush {
-    /// IDs seen in the current period, and in the previous one.
+    /// Message IDs seen in the current `SEEN_MESSAGE_TTL_MIN` period, and in the previous one.
     seen: [HashSet<u32>; 2],
-    /// Start of the current period.
+    /// Start of the period that `seen[0]` covers.
     since: Option<Instant>,
     requested: BTreeMap<u32, MessageRequest>,
-    /// Time of the latest state exchange that replaced requests.
+    /// Time of the latest state exchange that was started because requested messages did not
+    /// arrive.
     last_fallback: Option<Instant>,
     advertised_to: VecDeque<SocketAddr>,
     /// Bytes sent in response to *IWANT* requests since the last round.
@@ -107,7 +109,7 @@ impl LazyPush {
         self.seen.iter().any(|span| span.contains(&message_id))
     }
 
-    /// Messages remembered as seen.
+    /// Number of messages remembered as seen.
     #[cfg(test)]
     pub(super) fn seen_len(&self) -> usize {
         self.seen.iter().map(HashSet::len).sum()
@@ -126,7 +128,7 @@ impl LazyPush {
     }
 }
 
-/// ID of a message.
+/// Returns a message's ID, the CRC-32 of its content.
 pub(super) fn message_id(content: &[u8]) -> u32 {
     crc32fast::hash(content)
 }
@@ -371,7 +373,8 @@ impl Node {
         }
     }
 
-    /// Number of rounds in which application messages are repeated.
+    /// Returns the number of gossip rounds that advertise a message's ID, given the transmit
+    /// `limit`.
     pub(super) fn advertise_round_limit(&self, limit: u32) -> u32 {
         limit.min(ADVERTISE_ROUNDS_MAX)
     }

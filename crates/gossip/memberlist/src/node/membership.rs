@@ -17,8 +17,8 @@ use crate::wire::message::{
     Alive, FailureReport, Message, NodeState, RawIp, Versions, socket_addr,
 };
 
-/// A suspect or dead message this far ahead of the local incarnation cannot result from ordinary
-/// refutations.
+/// Largest plausible gap between the local incarnation and that of a suspect or dead message about
+/// this node. A larger gap is counted as corrupt or forged.
 const INCARNATION_GAP_MAX: u32 = 1 << 20;
 
 /// Average number of members that probe a suspect as soon as they receive the suspect message.
@@ -29,7 +29,7 @@ const PROBERS_PER_SUSPECT: f64 = 10.0;
 /// unresponsive. If more are unresponsive at once, the network has probably failed and the hosts
 /// will be back.
 const MEMBERS_PER_EARLY_DEATH: usize = 10;
-/// A member that died within this window still counts as currently unresponsive.
+/// How long after its death a member still counts as unresponsive for `MEMBERS_PER_EARLY_DEATH`.
 const RECENT_DEATH_WINDOW: Duration = Duration::from_secs(5);
 
 /// Maximum number of queued alive, suspect and dead messages. By default, gossip sends this many in
@@ -39,18 +39,19 @@ const MEMBERSHIP_QUEUE_MAX: usize = 512;
 /// Origin of a suspect or dead report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReportSource {
-    /// A message or a state exchange.
+    /// The report came from a peer's message or member table.
     Peer,
-    /// Probing, suspicion timeout or departure of the local node.
+    /// This node made the report, for example after a failed probe, an expired suspicion or its own
+    /// leave.
     Local,
 }
 
 /// When a membership message is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Urgency {
-    /// With the next gossip round.
+    /// The message is sent with the next gossip round.
     NextRound,
-    /// At once to a few members, and then with the gossip rounds.
+    /// The message is sent at once to a few members, and then with the gossip rounds.
     Immediate,
 }
 
@@ -64,7 +65,7 @@ impl From<ReportSource> for Urgency {
 }
 
 impl Node {
-    /// Inserts the local node.
+    /// Inserts the local node into the member table, and announces it.
     pub(super) fn insert_local_node(&mut self, now: Instant) {
         let [min, max, current] = self.config.delegate_versions;
         let mut versions = Versions::SUPPORTED;
@@ -476,7 +477,8 @@ impl Node {
         if accused.saturating_sub(self.incarnation) > INCARNATION_GAP_MAX {
             self.counters.far_accusations += 1;
         }
-        // Saturates: after a wrap-around no announcement would be accepted again.
+        // Saturate, because peers would ignore all alive messages after the incarnation wrapped
+        // around.
         self.incarnation = self.incarnation.max(accused).saturating_add(1);
         self.counters.refutations += 1;
         self.awareness.apply_delta(1);
@@ -484,7 +486,7 @@ impl Node {
         self.announce_self(Urgency::Immediate);
     }
 
-    /// Queues the announcement of the local node.
+    /// Queues an alive message about the local node.
     pub(super) fn announce_self(&mut self, urgency: Urgency) {
         let incarnation = self.incarnation;
         let name = self.config.name.clone();

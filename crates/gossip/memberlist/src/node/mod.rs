@@ -116,7 +116,7 @@ const RELAYED_PINGS_MAX: usize = 1024;
 /// many.
 const REQUESTS_PER_DATAGRAM_MAX: usize = 4;
 
-/// Members that receive the leave message directly, besides the gossip.
+/// Maximum number of members that receive the leave message directly, in addition to gossip.
 const LEAVE_TARGETS_MAX: usize = 8;
 
 /// Maximum delay that one stall of this process may add to failure detection.
@@ -125,19 +125,20 @@ const STALL_EXTENSION_MAX: Duration = Duration::from_secs(10);
 /// A datagram to send, from the socket that is bound to the advertised port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transmit {
-    /// Destination.
+    /// Address of the receiver.
     pub to: SocketAddr,
-    /// The datagram. One batch may go to several members, hence the cheap clone.
+    /// Content of the datagram. `Bytes` is cheap to clone, as one datagram may go to several
+    /// members.
     pub bytes: Bytes,
 }
 
-/// A request that needs a connection.
+/// A request from the node to its driver for work that needs a TCP connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamRequest {
     /// Exchange states with a member or a seed. The only result to return is the peer's state, to
     /// [`Node::merge`].
     PushPull {
-        /// Destination.
+        /// Address of the receiver.
         to: SocketAddr,
         /// Whether this is an explicit join.
         join: bool,
@@ -147,24 +148,24 @@ pub enum StreamRequest {
     },
     /// Send a TCP ping, and report its progress to [`Node::handle_tcp_ping`] before the deadline.
     Ping {
-        /// Destination.
+        /// Address of the receiver.
         to: SocketAddr,
-        /// Message to send.
+        /// The ping message to send.
         ping: Ping,
         /// Time after which an ack is useless.
         deadline: Instant,
     },
     /// A user message too long for a datagram. It has no result to report.
     User {
-        /// Destination.
+        /// Address of the receiver.
         to: SocketAddr,
-        /// The message.
+        /// Content of the application's message.
         payload: Bytes,
     },
 }
 
 impl StreamRequest {
-    /// An exchange of states and tables with a seed.
+    /// Returns a request to join a seed, exchanging application states and member tables.
     pub fn join(to: SocketAddr) -> Self {
         Self::PushPull {
             to,
@@ -173,7 +174,7 @@ impl StreamRequest {
         }
     }
 
-    /// An exchange of states with a member, without tables if they are equal.
+    /// Returns a request for a state exchange in which the member tables may be omitted.
     pub fn exchange(to: SocketAddr) -> Self {
         Self::PushPull {
             to,
@@ -188,14 +189,14 @@ impl StreamRequest {
 pub enum Event {
     /// A member is new or has come back. The first event is the join of the local node.
     Joined(Member),
-    /// A live member has changed its metadata.
+    /// A live member has changed its metadata or its address.
     Updated(Member),
     /// A member is dead or has left, as its `state` shows.
     Left(Member),
     /// A second live node claims a name from another address and was ignored. At most once per name
     /// in ten seconds.
     Conflict {
-        /// The name both claim.
+        /// The name that both nodes claim.
         name: String,
         /// Address of the member that holds the name.
         existing: SocketAddr,
@@ -243,7 +244,7 @@ pub struct Node {
     table: MemberTable,
     /// Rate limits by node name. Only nodes in the table have an entry.
     rate_limits: BTreeMap<String, RateLimits>,
-    /// Grows whenever [`Node::members`] may have changed.
+    /// Counter that increases whenever [`Node::members`] may have changed.
     members_version: u64,
     digest: digest::CachedDigest,
     incarnation: u32,
@@ -485,8 +486,8 @@ impl Node {
             Timer::Gossip => {
                 self.gossip_phase = due;
                 if self.gossip(now) {
-                    // One more round after the last broadcast resets the byte budget of the
-                    // interval.
+                    // Re-arm even if the queues are now empty: the next round resets the byte
+                    // budgets of the gossip interval.
                     self.arm_gossip();
                 }
             }
@@ -634,7 +635,7 @@ impl Node {
         members
     }
 
-    /// Grows whenever [`Node::members`] may have changed.
+    /// Counter that increases whenever [`Node::members`] may have changed.
     pub fn members_version(&self) -> u64 {
         self.members_version
     }
@@ -682,7 +683,7 @@ impl Node {
         self.membership.len()
     }
 
-    /// User broadcasts still to be transmitted.
+    /// Number of user broadcasts still to be transmitted.
     pub fn user_queue_len(&self) -> usize {
         self.user.len()
     }

@@ -10,7 +10,7 @@ use hashbrown::HashTable;
 /// List positions, hashed by the name at each position.
 #[derive(Debug, Clone, Default)]
 pub(super) struct NameIndex {
-    /// Copies of an index share the table until they change.
+    /// Hash table of list positions. Clones of an index share it until they are modified.
     places: Arc<HashTable<u32>>,
     /// Random hasher keys: peers choose the names, and with known keys they could make all of them
     /// collide. No result depends on the hash table's order, so the node stays deterministic.

@@ -48,7 +48,7 @@ const TCP_RETRIES_PER_INTERVAL: u32 = 5;
 /// Maximum number of members queued for an extra probe.
 const EXTRA_PROBES_MAX: usize = 4;
 
-/// The running probe round.
+/// State of the running probe round.
 #[derive(Debug)]
 pub(super) struct Probe {
     pub(super) seq_no: u32,
@@ -67,7 +67,7 @@ pub(super) struct Probe {
     is_extra: bool,
 }
 
-/// Progress of the TCP ping of a round.
+/// Progress of a probe round's TCP ping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TcpPing {
     NotSent,
@@ -80,7 +80,7 @@ enum TcpPing {
     Answered,
 }
 
-/// Progress of a TCP ping.
+/// Progress of a TCP ping, as the driver reports it to the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TcpOutcome {
     /// The host has accepted or refused the connection, or the connection failed on this side. This
@@ -123,7 +123,7 @@ impl Node {
     /// usual time to restart.
     pub(super) fn probe_soon(&mut self, now: Instant, target: String) {
         if !self.timers.is_armed(&Timer::ProbeTick) {
-            // Failure detection is off.
+            // Probing is disabled, or this node is detached.
             return;
         }
         if self.probe.is_none() {
@@ -329,7 +329,7 @@ impl Node {
         }
     }
 
-    /// Ends the round without an ack by datagram.
+    /// Ends a probe round in which no UDP ack has arrived.
     pub(super) fn handle_probe_deadline(&mut self, now: Instant) {
         let Some(probe) = self.probe.take() else {
             return;
@@ -547,7 +547,8 @@ impl Node {
             _ => self.table.knows_addr(target),
         };
         if !is_member {
-            // Otherwise any sender could make this node send datagrams to any address.
+            // Relay only to members. Otherwise any sender could make this node send datagrams to
+            // any address.
             self.counters.relays_refused += 1;
             if request.nack {
                 self.send_nack(requester, request.seq_no);

@@ -39,10 +39,10 @@ pub struct Priority {
 /// entries. The lowest class is sent first.
 type PriorityClass = (u32, u32, bool);
 
-/// Within a class the longest entry comes first, then the newest.
+/// Sort key of a queued broadcast: by priority class, then longest first, then newest first.
 type SendOrder = (PriorityClass, Reverse<usize>, Reverse<u64>);
 
-/// Limit on classes searched for an entry that fits into the remaining bytes.
+/// Maximum number of priority classes searched for an entry that fits into the rest of a datagram.
 const PRIORITY_CLASSES_SEARCHED_MAX: usize = 32;
 
 #[derive(Debug)]
@@ -50,7 +50,7 @@ struct QueuedBroadcast<K> {
     key: K,
     bytes: Bytes,
     source: Option<Arc<str>>,
-    /// ID of an application message; 0 for messages of the protocol.
+    /// Lazy push ID of an application message; 0 for membership messages.
     message_id: u32,
     lazy_push_only: bool,
 }
@@ -59,7 +59,7 @@ struct QueuedBroadcast<K> {
 #[derive(Debug)]
 pub(super) struct TransmitQueue<K> {
     entries: BTreeMap<SendOrder, QueuedBroadcast<K>>,
-    /// Ranks by key, including those of taken entries.
+    /// Each entry's position in the send order, by key. Includes the entries in `taken`.
     ranks: BTreeMap<K, SendOrder>,
     /// Entries taken and not yet put back. No entry is pushed or removed meanwhile.
     taken: Vec<(SendOrder, QueuedBroadcast<K>)>,

@@ -26,9 +26,9 @@ use super::timers::Timer;
 use super::{Node, StreamRequest};
 use crate::wire::message::{NodeState, Ping};
 
-/// Members that contact a candidate in one interval, on average.
+/// Average number of members that contact a failed member or missing seed per rejoin interval.
 const CONTACTS_PER_CANDIDATE: f64 = 3.0;
-/// Candidates that one member contacts in one interval, at most.
+/// Maximum number of failed members and missing seeds that one member contacts per rejoin interval.
 const CONTACTS_PER_MEMBER_MAX: usize = 3;
 /// Initial retry backoff while no other member is known. Doubles up to the rejoin interval.
 const RETRY_DELAY_ALONE_MIN: Duration = Duration::from_secs(2);
@@ -48,9 +48,9 @@ const RESTORED_MEMBER_TTL: Duration = Duration::from_secs(600);
 pub struct LostMember {
     /// The member's name. Only a node with this name is accepted at the address.
     pub name: String,
-    /// Its last address.
+    /// The member's last known address.
     pub addr: SocketAddr,
-    /// Time since it failed or left; `None` if it was alive at the end of an earlier run.
+    /// Time since the member failed or left; `None` if it was alive at the end of an earlier run.
     pub failed: Option<Duration>,
     /// Whether the member left gracefully. If so, it is not contacted.
     pub has_left: bool,
@@ -61,7 +61,7 @@ pub struct LostMember {
 struct FailedMember {
     addr: SocketAddr,
     until: Instant,
-    /// Whether it was alive at the end of an earlier run.
+    /// Whether the member was alive at the end of an earlier run.
     was_live: bool,
     has_left: bool,
 }
@@ -74,12 +74,12 @@ pub(super) struct RejoinState {
     failed: BTreeMap<String, FailedMember>,
     /// Failed members pinged in the latest attempt, by sequence number.
     pinged: BTreeMap<u32, SocketAddr>,
-    /// Attempts since the last live member was lost.
+    /// Number of rejoin attempts since this node lost its last live peer.
     attempts_alone: u32,
 }
 
 impl RejoinState {
-    /// Removes a member that has joined.
+    /// Removes a member from the lost members, because it has joined again.
     pub(super) fn remove(&mut self, name: &str) {
         self.failed.remove(name);
     }
@@ -158,7 +158,7 @@ impl Node {
         self.rejoin.seeds.keys().copied().collect()
     }
 
-    /// Replaces the seeds. They include the advertised address if this node is one of them.
+    /// Replaces the seeds. If this node is itself a seed, `seeds` includes its advertised address.
     pub fn set_seeds(&mut self, now: Instant, seeds: &[SocketAddr]) {
         self.rejoin
             .seeds
@@ -228,7 +228,7 @@ impl Node {
         entries.filter(|entry| entry.state == NodeState::Dead)
     }
 
-    /// Removes the state of a member that leaves the table. Its address is kept.
+    /// Drops the queued broadcast and the rate limits of a reaped member, and remembers it as lost.
     pub(super) fn handle_reaped_member(&mut self, entry: &MemberEntry) {
         self.membership.remove(&entry.name);
         self.rate_limits.remove(&entry.name);

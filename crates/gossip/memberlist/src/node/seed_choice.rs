@@ -23,8 +23,8 @@ use super::timers::Timer;
 use super::{Member, Node, StreamRequest};
 use crate::wire::message::{Alive, NodeState, PushNode, socket_addr};
 
-/// Time for the other seeds to reply. Up to twice as much is added at random, so that two nodes
-/// that are each other's seeds do not swap their clusters.
+/// Delay before choosing a cluster, so that the other seeds can reply. Up to twice as much is added
+/// at random, so that two nodes that are each other's seeds do not swap their clusters.
 const CLUSTER_SELECTION_DELAY: Duration = Duration::from_millis(400);
 /// Maximum age of a seed's reply that can still cause a move to its cluster.
 const SEED_REPLY_TTL: Duration = Duration::from_secs(3);
@@ -42,7 +42,7 @@ pub(super) struct Seed {
     elsewhere: Option<(ClusterId, Instant)>,
 }
 
-/// Counts the seeds that belong to one cluster.
+/// The number of seeds that belong to one cluster, and whether this node may choose that cluster.
 #[derive(Debug, Default)]
 struct SeedVotes {
     /// Number of seeds with the same seed list as this node. `others` counts the rest.
@@ -52,7 +52,7 @@ struct SeedVotes {
 }
 
 impl Node {
-    /// The live member behind the address of a seed.
+    /// Returns the table entry of the live member at a seed's address.
     fn seed_entry(&self, address: SocketAddr, seed: &Seed) -> Option<&MemberEntry> {
         let name = seed.name.as_ref().filter(|_| seed.elsewhere.is_none());
         let mut live = self.table.iter().filter(|entry| entry.is_live());
@@ -78,7 +78,7 @@ impl Node {
         self.requests.extend(requests);
     }
 
-    /// Records the reply from an address, if it is a seed's.
+    /// Records the name, seed list and cluster in a state exchange reply, if `from` is a seed.
     pub(super) fn record_seed_reply(
         &mut self,
         now: Instant,
@@ -103,7 +103,7 @@ impl Node {
         }
     }
 
-    /// Records a new member, if it is a seed.
+    /// If a new member is a seed, records the hash of its seed list.
     pub(super) fn record_seed_join(&mut self, alive: &Alive) {
         let seeds = self
             .decode_membership(&alive.meta)
@@ -117,8 +117,8 @@ impl Node {
         }
     }
 
-    /// Contacts the missing seeds after a member has left: it may be one of them, or have followed
-    /// one.
+    /// Schedules contact with the missing seeds after a member has left. That member may be a seed
+    /// that moved to another cluster, or may have followed one there.
     pub(super) fn retry_seeds_after_leave(&mut self, now: Instant, member: &Member) {
         if member.state == NodeState::Left && self.decode_membership(&member.meta).is_some() {
             self.timers

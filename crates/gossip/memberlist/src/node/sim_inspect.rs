@@ -15,7 +15,7 @@ pub struct TableRow<'a> {
     pub name: &'a str,
     pub(crate) addr: SocketAddr,
     pub(crate) incarnation: u32,
-    /// Its state in this table.
+    /// The node's state in this member table.
     pub state: NodeState,
     pub(crate) state_change: Instant,
     /// Deadline of a running suspicion.
@@ -23,7 +23,7 @@ pub struct TableRow<'a> {
 }
 
 impl Node {
-    /// The table, in no particular order.
+    /// Returns the rows of the member table, in no particular order.
     pub fn rows(&self) -> impl Iterator<Item = TableRow<'_>> {
         self.table.iter().map(|entry| TableRow {
             name: &entry.name,

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// interval to start and one to fail, so all members know of the death within four intervals.
 const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
 
-/// Shortest and longest timeout, and the number of confirmations between them.
+/// The range of a suspicion's timeout, and the numbers of confirmations that shorten it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SuspicionTimeouts {
     /// Minimum timeout for a host that does not respond to TCP connection attempts.
@@ -42,7 +42,7 @@ impl SuspicionTimeouts {
             .saturating_mul(thousandths)
             / 1000;
         let confirmations_max = mult.saturating_sub(2);
-        // With too few other members to confirm, waiting for them is pointless.
+        // If there are too few other members to confirm a suspicion, do not wait for confirmations.
         let enough = members.saturating_sub(2) >= confirmations_max as usize;
         Self {
             silent: probe_interval
@@ -90,7 +90,7 @@ enum HostReachability {
     Running,
 }
 
-/// A running suspicion.
+/// The timeout and the accusers of a suspect member.
 #[derive(Debug)]
 pub(super) struct Suspicion {
     timeouts: SuspicionTimeouts,
@@ -100,7 +100,8 @@ pub(super) struct Suspicion {
     accusers: BTreeSet<String>,
     confirmations: u32,
     host: HostReachability,
-    /// The earlier deadline of a silent host after enough confirmations.
+    /// Shortened deadline, set once the host is unresponsive and enough members have confirmed the
+    /// suspicion.
     early_deadline: Option<Instant>,
 }
 

@@ -25,7 +25,7 @@ pub struct MergeError {
     protocol: &'static str,
     /// The incompatible node, from either table.
     node: String,
-    /// Version that it speaks.
+    /// Version that the incompatible node speaks.
     spoken: u8,
     /// Lowest version that all alive nodes support.
     min: u8,
@@ -72,7 +72,7 @@ impl Node {
     /// Merges the peer's state. `join` is the flag of the request, from either side.
     ///
     /// # Errors
-    /// Protocol versions do not fit; nothing was merged.
+    /// If the protocol versions are incompatible. Nothing was merged.
     pub fn merge(&mut self, now: Instant, remote: PushPull, join: bool) -> Result<(), MergeError> {
         self.advance_clock(now);
         if self.is_detached {
@@ -226,7 +226,7 @@ impl Node {
     }
 }
 
-/// Multiple of the interval at which a member with a table of `members` entries exchanges states.
+/// Returns the factor by which the push/pull interval grows for a table of `members` entries.
 pub(super) fn push_pull_scale(members: usize) -> u32 {
     if members <= PUSH_PULL_SCALE_THRESHOLD {
         return 1;

@@ -19,17 +19,17 @@ use crate::wire::message::{Alive, NodeState, PushNode, RawIp, Versions, socket_a
 /// A node as seen by other members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Unique name.
+    /// The member's name, unique in the cluster.
     pub name: String,
     /// Address for datagrams and streams.
     pub addr: SocketAddr,
     /// Opaque metadata, at most 512 bytes.
     pub meta: Bytes,
-    /// Logical clock of the node.
+    /// The node's incarnation number, which it raises to refute a suspicion or announce a change.
     pub incarnation: u32,
     /// State in the local table.
     pub state: NodeState,
-    /// Protocol versions that it supports and speaks.
+    /// Protocol versions that the member supports and speaks.
     pub versions: Versions,
     /// Time of the member's last response to this node's probes, direct or relayed. `None` if it
     /// has never responded, and also while it is alive, so that the member list does not change
@@ -46,11 +46,12 @@ pub(super) struct Announcement {
     pub(super) port: u16,
     pub(super) meta: Bytes,
     pub(super) versions: Versions,
-    /// Hash of all these fields, see `digest`.
+    /// Hash of the other fields, used for the member table's digest.
     pub(super) hash: u64,
 }
 
-/// One row of the table. Small, as a simulated cluster has a row for each pair of its hosts.
+/// One row of the member table. Kept small, because a simulated cluster has a row for each pair of
+/// hosts.
 #[derive(Debug)]
 pub(super) struct MemberEntry {
     pub(super) announcement: Arc<Announcement>,
@@ -95,7 +96,7 @@ impl MemberEntry {
         }
     }
 
-    /// Applies an announcement.
+    /// Updates the entry from an alive message.
     pub(super) fn update(&mut self, alive: &Alive) {
         self.incarnation = alive.incarnation;
         let same = (self.addr, self.port, &self.meta, self.versions)
@@ -109,7 +110,7 @@ impl MemberEntry {
         socket_addr(self.addr, self.port)
     }
 
-    /// Alive or suspect.
+    /// Whether the member is alive or suspect.
     pub(super) fn is_live(&self) -> bool {
         matches!(self.state, NodeState::Alive | NodeState::Suspect)
     }
@@ -170,7 +171,7 @@ fn announcement_from_alive(alive: Alive) -> Announcement {
 /// All entries, the local node included. Dead ones remain until they are reaped.
 #[derive(Debug, Default)]
 pub(super) struct MemberTable {
-    /// In order of insertion.
+    /// The entries, in order of insertion.
     entries: Vec<MemberEntry>,
     /// Index from a name to its position in `entries`.
     name_index: NameIndex,

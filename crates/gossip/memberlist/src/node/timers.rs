@@ -40,11 +40,12 @@ pub(super) enum Timer {
     Exchange(String),
     /// Time to contact seeds and failed members again.
     Rejoin,
-    /// The cluster has no identity yet, and no member has joined for a while.
+    /// Try to generate a cluster identity: there is none yet, and no member has joined for a while.
     Founding,
-    /// A seed has replied from another cluster, and the other seeds have had time to reply.
+    /// Choose a cluster: a seed has replied from another one, and the other seeds have had time to
+    /// reply.
     ClusterChoice,
-    /// Time to contact the missing seeds after a move of this node or of a member.
+    /// Contact the missing seeds, after this node has changed clusters or a member has left.
     JoinSeeds,
 }
 

@@ -23,9 +23,9 @@ const TRACKED_UDP_PATHS_MAX: usize = 1024;
 /// A member that responds on its TCP port but not on its UDP port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TcpOnlyMember {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its address.
+    /// The member's gossip address.
     pub addr: SocketAddr,
     /// Whether datagrams from the member arrive here, meaning that UDP is blocked only towards it.
     pub is_heard: bool,
@@ -51,7 +51,7 @@ impl UdpPath {
 pub(super) struct UdpPaths {
     paths: BTreeMap<String, UdpPath>,
     version: u64,
-    /// See [`Node::take_missed_pings`].
+    /// Names of the members that missed a direct ping although they are up.
     unanswered: BTreeSet<String>,
 }
 
@@ -69,7 +69,7 @@ impl UdpPaths {
         }
     }
 
-    /// Records a datagram from this address.
+    /// Records that a datagram has arrived from this address, so UDP works in that direction.
     pub(super) fn note_datagram(&mut self, from: SocketAddr) {
         for path in self.paths.values_mut().filter(|path| path.addr == from) {
             if !std::mem::replace(&mut path.is_heard, true) {
@@ -101,7 +101,7 @@ impl Node {
         closed.collect()
     }
 
-    /// Grows whenever [`Node::tcp_only_members`] may have changed.
+    /// Returns a counter that increases whenever [`Node::tcp_only_members`] may have changed.
     pub fn tcp_only_members_version(&self) -> u64 {
         self.udp_paths.version
     }

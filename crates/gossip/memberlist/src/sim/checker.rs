@@ -55,7 +55,7 @@ pub(super) enum Step {
 /// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Its name, beginning with its number.
+    /// Name of the invariant, starting with its number, such as `P2 accuracy`.
     pub invariant: &'static str,
     /// Virtual time since the start.
     pub at: Duration,
@@ -73,7 +73,7 @@ pub struct OptionalInvariants {
     /// Name of the leaving member. In state exchanges the fork sends *left* as *dead*, which is
     /// merged as a suspicion, and such an exchange may overtake the gossip.
     pub leaver: Option<String>,
-    /// Names that must not return.
+    /// Names of the members that must not become alive again.
     pub gone: BTreeSet<String>,
 }
 
@@ -95,7 +95,7 @@ struct NodeView {
     version: u64,
     counters: Counters,
     relays: usize,
-    /// Address conflicts under examination.
+    /// Number of address conflicts under examination before this step.
     conflicts: usize,
     /// Address of the host, while it runs.
     home: Option<SocketAddr>,
@@ -114,7 +114,7 @@ struct NodeView {
 #[derive(Debug, Default)]
 pub struct Checker {
     views: Vec<NodeView>,
-    /// Whether a name belongs to a running host, and its cluster.
+    /// Whether the host is running, by host name. `clusters` holds each host's cluster name.
     running: BTreeMap<String, bool>,
     clusters: BTreeMap<String, String>,
     /// Highest incarnation that a node has had itself or that the scenario has forged, by name.
@@ -245,7 +245,7 @@ impl Checker {
         let is_contact = view.contacts.contains(&transmit.to)
             || step == (Step::Datagram { from: transmit.to })
             || node.rows().any(|row| row.addr == transmit.to)
-            // Addresses announced under the name of the node itself.
+            // Addresses in an address conflict may also be pinged.
             || node.is_disputed_addr(transmit.to);
         if !is_contact {
             let detail = format!("{} sends to a stranger, {}", view.name, transmit.to);
@@ -264,8 +264,9 @@ impl Checker {
                     view.pinged.insert(target.clone(), now);
                     // A ping to a suspect must include the accusation: only the suspect can refute.
                     let has_accusation = matches!(messages.get(1), Some(Message::Suspect(suspect)) if suspect.node == *target);
-                    // The member was suspect before this step and still is, not only since the
-                    // ping.
+                    // Require the suspect message only if the member was suspect both before and
+                    // after this step. Otherwise the suspicion may have started after the ping was
+                    // sent.
                     let before = view.rows.get(target);
                     let doubted = step == Step::Timeout
                         && before.is_some_and(|seen| seen.state == NodeState::Suspect)
@@ -289,7 +290,8 @@ impl Checker {
         // Skip this on a network that corrupts datagrams: a corrupted name may share the real
         // node's address.
         if step == Step::Timeout && !probing && !eager && !self.damaged {
-            // The state must be the same as before this step, not only since the round.
+            // Count the datagram only if the receiver's state did not change in this step.
+            // Otherwise the change may have happened after the gossip round.
             let state = node
                 .rows()
                 .find(|row| row.addr == transmit.to)
@@ -417,7 +419,8 @@ impl Checker {
                 );
                 return Some(("P17 timers", detail));
             }
-            // Pauses lengthen suspicions. Without any the longest duration is known.
+            // Stalls extend suspicions, so check the maximum duration only if the node has never
+            // stalled.
             if let Some(until) = timer
                 && node.counters().late_wakeups == 0
             {
@@ -682,7 +685,7 @@ fn check_death(
         );
     }
     let lasted = local.saturating_duration_since(seen.since);
-    // The table may have been smaller within the step in which the suspicion began.
+    // `shortest` is based on the smallest table size in the step in which the suspicion began.
     (lasted + Duration::from_millis(1) < shortest).then(|| {
         (
             "P4 refutation",

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 pub(super) struct Clock {
     origin: Instant,
     offset: Duration,
-    /// Parts per million by which it runs fast; negative: slow.
+    /// Rate error in parts per million. Positive if the clock runs fast, negative if it runs slow.
     rate_ppm: i32,
 }
 

@@ -9,7 +9,7 @@ use super::host::Delivery;
 use super::network::Network;
 use crate::node::Transmit;
 
-/// The difference between a port and its translation by a NAT.
+/// The bit that the simulated NAT flips to translate a port number.
 const NAT_PORT_BIT: u16 = 1 << 15;
 
 impl<A: Application> Network<A> {

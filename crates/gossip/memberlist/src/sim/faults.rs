@@ -23,7 +23,7 @@ pub struct Faults {
     pub loss: f64,
     /// Share of datagrams that start a burst of losses on their link.
     pub burst: f64,
-    /// Length of such a burst.
+    /// Duration of a burst of losses.
     pub burst_time: Duration,
     /// Share of datagrams delivered twice.
     pub duplication: f64,
@@ -44,7 +44,7 @@ pub struct Faults {
 }
 
 impl Default for Faults {
-    /// A quiet local network.
+    /// Returns a local network with low latency and no faults.
     fn default() -> Self {
         Self {
             latency_min: Duration::from_micros(200),
@@ -101,25 +101,26 @@ const FIREWALL_REPLY_WINDOW: Duration = Duration::from_secs(30);
 pub enum Firewall {
     /// Blocks the destination port. This also drops all datagrams, since replies use that port too.
     Stateless,
-    /// Datagrams pass for a while after one in the other direction.
+    /// Lets datagrams through for a while after one was sent in the opposite direction.
     Stateful,
-    /// Datagrams in the other direction get another source port, and only those to that port pass.
+    /// Like `Stateful`, but translates the source port of outgoing datagrams, and only lets replies
+    /// to that port through.
     Nat,
 }
 
 /// Faults of one direction between two hosts. Times are since the start.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LinkFaults {
-    /// Neither datagrams nor streams pass before this time.
+    /// Time until which the link blocks both datagrams and streams.
     pub(super) cut_until: Duration,
-    /// No datagram passes before this time; streams do.
+    /// Time until which the link blocks datagrams, but not streams.
     pub(super) datagrams_cut_until: Duration,
     /// End of the current burst of losses.
     pub(super) burst_until: Duration,
     /// Longest datagram that passes; `None` for no limit.
     pub(super) mtu: Option<usize>,
     pub(super) firewall: Option<Firewall>,
-    /// The firewall passes replies before this time.
+    /// Time until which the firewall lets replies through.
     replies_until: Duration,
 }
 
@@ -127,7 +128,7 @@ pub(super) struct LinkFaults {
 #[derive(Debug, Default)]
 pub(super) struct Links {
     links: BTreeMap<(HostId, HostId), LinkFaults>,
-    /// Side of each host; hosts beyond the end are on side 0.
+    /// Partition side of each host, by host ID. Hosts without an entry are on side 0.
     sides: Vec<u32>,
     /// Pairs of different sides, from and to, between which traffic still passes: an asymmetric
     /// partition.

@@ -21,7 +21,7 @@ use FieldType::{Address, Bool, Bytes, Name, Number, Text, Versions};
 use crate::node::Config;
 use crate::wire::{Message, decode_packet};
 
-/// The error is the violated rule.
+/// Result of a check. The error describes the violated rule.
 pub type Result<T> = std::result::Result<T, String>;
 
 /// Type and range of a field.
@@ -33,9 +33,10 @@ pub enum FieldType {
     Name,
     /// A byte string of at most this many bytes, or nil.
     Bytes(usize),
-    /// 4 or 16 bytes.
+    /// An IP address of 4 or 16 bytes.
     Address,
-    /// Six bytes, the first three in order.
+    /// Six protocol version bytes, of which the first three (minimum, maximum, current) must be
+    /// consistent.
     Versions,
     /// An unsigned number up to this value.
     Number(u32),
@@ -162,7 +163,7 @@ pub fn check_message(message: &[u8], cluster: &str) -> Result<()> {
     }
 }
 
-/// Numbers and strings of a structure, by field.
+/// The numeric and string fields of a decoded msgpack map, by field name.
 #[derive(Debug, Default)]
 pub struct Structure<'a> {
     numbers: Vec<(&'static str, u32)>,
@@ -170,8 +171,8 @@ pub struct Structure<'a> {
 }
 
 impl<'a> Structure<'a> {
-    /// Splits a map of exactly these fields off `rest`; those of a ping's source may be in between.
-    /// A cluster name must be `cluster`.
+    /// Reads a msgpack map from the start of `rest`. It must have exactly `fields`, plus optionally
+    /// a ping's source fields. If it has a cluster name, that must equal `cluster`.
     pub fn read(rest: &mut &'a [u8], fields: Fields, cluster: &str) -> Result<Self> {
         let marker = read_uint(rest, 1)?;
         ensure(marker & 0xf0 == 0x80, || {
@@ -204,7 +205,7 @@ impl<'a> Structure<'a> {
         Some(self.raws.iter().find(|(key, _)| *key == name)?.1)
     }
 
-    /// Returns whether the value is of this kind.
+    /// Reads one field's value from `rest`, and returns whether it is valid for the type `kind`.
     fn read_field(
         &mut self,
         rest: &mut &'a [u8],

@@ -76,7 +76,7 @@ pub(super) enum Delivery {
 /// Traffic sent by a host so far, headers included.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Datagrams.
+    /// Number of datagrams sent.
     pub datagrams: u64,
     /// Bytes of datagrams, including 28 of IP and UDP headers each.
     pub datagram_bytes: u64,
@@ -84,7 +84,8 @@ pub struct Traffic {
     pub streams: u64,
     /// Bytes sent on connections, whichever side opened them. Includes 40 bytes of IP and TCP
     /// headers per 1,448 bytes of payload, and 240 bytes per connection (both sides together) for
-    /// opening and closing it. State exchanges are counted uncompressed.
+    /// opening and closing it. State exchanges that skip encoding are counted at their estimated
+    /// uncompressed size.
     pub stream_bytes: u64,
 }
 
@@ -102,7 +103,7 @@ impl Traffic {
         self.stream_bytes += length as u64 + 40 * segments + 120;
     }
 
-    /// Returns the sum of both.
+    /// Returns the sum of the two hosts' traffic.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         Self {
@@ -113,38 +114,39 @@ impl Traffic {
         }
     }
 
-    /// All bytes.
+    /// Returns the total bytes of datagrams and streams.
     pub fn bytes(&self) -> u64 {
         self.datagram_bytes + self.stream_bytes
     }
 }
 
-/// State of a host.
+/// A simulated host: its node, application, clock and current faults.
 pub(super) struct Host<A> {
     pub(super) config: Config,
     pub(super) addr: SocketAddr,
-    /// `None` while crashed.
+    /// The host's memberlist node; `None` while it is crashed.
     pub(super) node: Option<Node>,
-    /// Without power the host does not even refuse connections. Reset by the next start.
+    /// Whether the host is powered off, so that it does not even refuse connections. Reset by the
+    /// next start.
     pub(super) powered_off: bool,
-    /// Incremented by every start. Messages for an earlier generation are dropped.
+    /// Number of times the host has started. Messages for an earlier generation are dropped.
     pub(super) generation: u64,
     pub(super) clock: Clock,
     /// Time of the next scheduled wake-up of this host.
     pub(super) wakeup: Option<Duration>,
-    /// Until this time the host neither reads nor acts, because it is frozen or busy with a
+    /// Time until which the host neither reads nor acts, because it is frozen or busy with a
     /// datagram.
     pub(super) busy_until: Duration,
-    /// Until this time the host is frozen. Timers that were due meanwhile fire late.
+    /// Time until which the host is frozen. Timers that were due meanwhile fire late.
     pub(super) frozen_until: Duration,
-    /// Until this time the host runs its timers but reads no messages.
+    /// Time until which the host runs its timers but reads no messages.
     pub(super) reads_paused_until: Duration,
     /// Processing time of a datagram.
     pub(super) handling: Duration,
     pub(super) inbox: VecDeque<Delivery>,
     pub(super) inbox_max: usize,
     pub(super) handled_since_timers: usize,
-    /// State for exchanges if the host has no application.
+    /// Fixed application state that the host sends in state exchanges if it has no application.
     pub(super) state: Bytes,
     pub(super) application: Option<A>,
     pub(super) events: Vec<(Duration, Event)>,

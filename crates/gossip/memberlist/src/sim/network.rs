@@ -130,7 +130,7 @@ impl<A: Application> Network<A> {
         Ok(id)
     }
 
-    /// Restarts a crashed host without its memory.
+    /// Starts a host again with a fresh node, crashing it first if it is running.
     ///
     /// # Errors
     /// A setting out of range.
@@ -310,21 +310,22 @@ impl<A: Application> Network<A> {
         self.record_events = record;
     }
 
-    /// Sets whether state exchanges pass table rows directly instead of encoding and decoding them,
-    /// as long as there is no application state. Default no. Intended for large clusters of one
-    /// version and one cluster name, if the exchange itself is not measured.
+    /// Sets whether state exchanges pass table rows directly instead of encoding and decoding them.
+    /// Default no. Also sets [`Network::set_omit_tables`] to the same value. Intended for large
+    /// clusters of one version and one cluster name, if the exchange itself is not measured.
     pub fn set_skip_table_encoding(&mut self, measuring: bool) {
         self.measuring = measuring;
         self.brief = measuring;
     }
 
     /// Sets whether members omit their tables from state exchanges while the digests match, as
-    /// Sidecar agents do. Default no, but yes while measuring.
+    /// Sidecar agents do. Default no; [`Network::set_skip_table_encoding`] also changes this
+    /// setting.
     pub fn set_omit_tables(&mut self, brief: bool) {
         self.brief = brief;
     }
 
-    /// Exchanges states between `id` and `seed`, and adds the seed to `id`.
+    /// Makes host `id` add `seed` to its seeds and join it.
     pub fn join(&mut self, id: HostId, seed: HostId) {
         let to = self.hosts[seed].addr;
         let joined = self.step_node(id, Step::Api, |node, now| node.add_seeds(now, &[to]));
@@ -469,7 +470,8 @@ impl<A: Application> Network<A> {
         &mut self.tally
     }
 
-    /// Checks the invariants after every step. Hosts must be added afterwards.
+    /// Installs a checker, which verifies the invariants after every step. Call this before adding
+    /// hosts.
     pub fn set_checker(&mut self, checker: Checker) {
         self.checker = Some(Box::new(checker));
     }
@@ -499,7 +501,7 @@ impl<A: Application> Network<A> {
         self.now
     }
 
-    /// Hosts that are up.
+    /// Returns the nodes of the hosts that are up.
     pub fn running_nodes(&self) -> impl Iterator<Item = (HostId, &Node)> {
         let hosts = self.hosts.iter().enumerate();
         hosts.filter_map(|(id, host)| Some((id, host.node.as_ref()?)))
@@ -523,14 +525,14 @@ impl<A: Application> Network<A> {
             && running.values().all(|node| node.members() == first)
     }
 
-    /// Lets time pass.
+    /// Runs the simulation for `time` of virtual time.
     pub fn run_for(&mut self, time: Duration) {
         let until = self.now + time;
         self.run_until(until, CONDITION_CHECK_INTERVAL, |_| false);
     }
 
-    /// Lets time pass until `done`, for `time` at most. Returns the time it took, or `None` on a
-    /// timeout.
+    /// Runs the simulation until `done`, for at most `time`. Returns the time it took, or `None` on
+    /// a timeout.
     pub fn wait_until(
         &mut self,
         time: Duration,
@@ -541,7 +543,8 @@ impl<A: Application> Network<A> {
             .then(|| self.now - begin)
     }
 
-    /// Like [`Network::wait_until`], with one check per `period`.
+    /// Runs the simulation until `done`, which is checked once per `period`, or until the virtual
+    /// time `until`. Returns whether `done` became true.
     pub fn run_until(
         &mut self,
         until: Duration,

@@ -80,7 +80,7 @@ tally! {
         forged,
         /// Partitions started.
         partitions,
-        /// Single links cut.
+        /// Faults added to single links: cuts, firewalls and MTU limits.
         cuts,
         /// Hosts crashed.
         crashes,
@@ -136,7 +136,7 @@ tally! {
         refutations,
         /// Suspect messages resent to a restarted member.
         accusations_repeated,
-        /// Members contacted directly because a peer's member table listed them as dead.
+        /// Members contacted directly to verify a peer's report that they are suspect or dead.
         accused_asked,
         /// Directly contacted members that refuted the report in time.
         accused_answered,
@@ -150,7 +150,7 @@ tally! {
         irrefutable_refused,
         /// Acks and nacks that no request was waiting for.
         acks_unknown,
-        /// Pauses that were long enough for a node to distrust its timers.
+        /// Stalls that were long enough for a node to extend its suspicion timeouts.
         late_wakeups,
         /// Failed members and missing seeds that were contacted again.
         rejoin_attempts,

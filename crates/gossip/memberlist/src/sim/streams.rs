@@ -230,7 +230,7 @@ impl<A: Application> Network<A> {
                 cut_reply,
             } => {
                 let Some(mut request) = decode_exchange(side, join, filter) else {
-                    // Closed without an answer; the requester detects that at once.
+                    // Close the connection without a reply, which the requester detects at once.
                     return self.reply(id, from, generation, ExchangeData::default(), join);
                 };
                 let join = request.join();

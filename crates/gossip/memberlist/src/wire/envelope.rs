@@ -32,11 +32,11 @@ const PADDING_BLOCK_BYTES: usize = 16;
 /// The label and encryption that are added to sent messages and expected on received ones.
 #[derive(Debug, Clone)]
 pub struct Envelope {
-    /// Keeps clusters on one network from mixing by accident; it is no defence against attacks.
-    /// Empty for none, the only value that Go Sidecar and HashiCorp before 0.3 understand. At most
-    /// [`LABEL_BYTES_MAX`] bytes.
+    /// Gossip label, which keeps clusters on one network from mixing by accident; it is no defence
+    /// against attacks. Empty for none, the only value that Go Sidecar and HashiCorp before 0.3
+    /// understand. At most [`LABEL_BYTES_MAX`] bytes.
     pub label: Arc<str>,
-    /// Keys; `None` sends and accepts plaintext only.
+    /// The gossip keys. With `None`, only plaintext is sent and accepted.
     pub keyring: Option<Arc<Keyring>>,
     /// Whether to reject plaintext, if there are keys.
     pub verify_incoming: bool,
@@ -44,7 +44,7 @@ pub struct Envelope {
     pub verify_outgoing: bool,
 }
 
-/// Neither label nor encryption.
+/// The default envelope has neither a label nor encryption.
 impl Default for Envelope {
     fn default() -> Self {
         Self {
@@ -59,9 +59,9 @@ impl Default for Envelope {
 /// Whether a received stream was encrypted, and with which key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamEncryption {
-    /// Plaintext.
+    /// The stream was not encrypted.
     None,
-    /// Encrypted with this key.
+    /// The stream was encrypted with this key.
     Key(Key),
 }
 
@@ -130,7 +130,7 @@ impl Envelope {
         };
         match decrypt_envelope(sealed, keyring, self.label.as_bytes()) {
             Ok((message, _)) => Ok(Cow::Owned(message)),
-            // The input is authentic, so it is not plaintext.
+            // These errors occur only after successful decryption, so the input is not plaintext.
             Err(problem @ (EncryptionProblem::Padding | EncryptionProblem::Empty)) => {
                 Err(problem.into())
             }
@@ -368,8 +368,8 @@ fn decrypt_envelope(
     Ok((message, key.clone()))
 }
 
-/// Removes the padding. Go trusts the last byte; here a peer with a key must not be able to cause a
-/// crash.
+/// Validates and removes the padding. Go trusts the length in the last byte, but it is checked here
+/// so that a peer with a key cannot cause a crash.
 fn strip_padding(message: &mut Vec<u8>) -> Result<(), EncryptionProblem> {
     let padding = usize::from(*message.last().ok_or(EncryptionProblem::Padding)?);
     let kept = message

@@ -18,25 +18,25 @@ pub const QUOTE_CHARS_MAX: usize = 64;
 /// every error ends the stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// Dropped: the whole datagram (on a stream, the stream). Its outermost layer is unusable.
+    /// The outermost layer is unusable. The whole datagram or stream is dropped.
     #[error("{0}")]
     Framing(#[from] FramingProblem),
-    /// Dropped: the whole datagram (on a stream, the stream). It has another label.
+    /// The label is wrong or malformed. The whole datagram or stream is dropped.
     #[error("label: {0}")]
     Label(#[from] LabelProblem),
-    /// Dropped: the whole datagram (on a stream, the stream). It is not encrypted as required.
+    /// The input is not encrypted as required. The whole datagram or stream is dropped.
     #[error("{0}")]
     Encryption(#[from] EncryptionProblem),
-    /// Dropped: the message. Its type is unknown, or not allowed at its position.
+    /// A message's type is unknown, or not allowed at its position. The message is dropped.
     #[error("message type {type_id} is unknown or out of place")]
     UnknownType {
         /// First byte of the message.
         type_id: u8,
     },
-    /// Dropped: the message, which has no bytes (a compound part, a decompressed payload).
+    /// A compound part or a decompressed payload has no bytes, and is dropped.
     #[error("message without any byte")]
     EmptyMessage,
-    /// Dropped: the whole compound. Its count or its table of lengths is cut off.
+    /// A compound's part count or length table is truncated. The whole compound is dropped.
     #[error("compound of {parts} parts has {actual} bytes, its length table needs {expected}")]
     CompoundTable {
         /// Declared count of parts; 0 when the count itself is missing.
@@ -46,33 +46,32 @@ pub enum WireError {
         /// Bytes present after the type.
         actual: usize,
     },
-    /// Dropped: the last `lost` parts of a compound, the first of which is cut off. The parts
-    /// before them were read.
+    /// A part of a compound is truncated. It is dropped with all later parts; the earlier parts
+    /// were read.
     #[error("compound is cut off {missing} bytes short, {lost} parts lost")]
     CompoundTruncated {
-        /// Parts dropped.
+        /// Number of parts dropped.
         lost: usize,
         /// Bytes the first lost part lacks.
         missing: usize,
     },
-    /// Dropped: the compressed message and all in it.
+    /// A compressed message cannot be decompressed, and is dropped with all its content.
     #[error("compressed message: {0}")]
     Compression(CompressionProblem),
-    /// Dropped: the container that exceeds the maximum depth, and all in it.
+    /// A container is nested too deeply or compressed twice, and is dropped with all its content.
     #[error(
         "more than {CONTAINER_DEPTH_MAX} containers or a second compression around one message"
     )]
     Nesting,
-    /// Dropped: the message, or the entry of a push/pull table. It is not valid msgpack for the
-    /// structure.
+    /// A message or push/pull entry is not valid msgpack for its structure, and is dropped.
     #[error("{structure}: {problem}")]
     Msgpack {
         /// Name of the expected Go structure.
         structure: &'static str,
-        /// Cause.
+        /// What is wrong with the msgpack data.
         problem: MsgpackProblem,
     },
-    /// Dropped: the message, or the entry of a push/pull table. A field has an invalid value.
+    /// A message or push/pull entry has a field with an invalid value, and is dropped.
     #[error("{structure}.{field} is {value}, expected {expected}")]
     FieldInvalid {
         /// Name of the Go structure.
@@ -84,18 +83,19 @@ pub enum WireError {
         /// Accepted values.
         expected: &'static str,
     },
-    /// Dropped: the message; a push/pull is closed without a reply. It belongs to another cluster.
+    /// A message belongs to another cluster, and is dropped. A push/pull connection is closed
+    /// without a reply.
     #[error("{structure} of another cluster: {found}")]
     ClusterMismatch {
         /// Name of the Go structure.
         structure: &'static str,
-        /// The quoted name, or a note that there is none.
+        /// The received cluster name, quoted, or a note that there is none.
         found: String,
     },
-    /// Dropped: everything after the last message read of this datagram.
+    /// A datagram has too many messages. Those beyond the limit are dropped.
     #[error("more than {MESSAGES_PER_PACKET_MAX} messages in one datagram")]
     TooManyMessages,
-    /// Dropped: the stream.
+    /// The stream as a whole is invalid, and is closed.
     #[error("{0}")]
     Stream(StreamProblem),
 }
@@ -134,7 +134,7 @@ pub enum LabelProblem {
         /// The received label, quoted.
         found: String,
     },
-    /// A label inside a label.
+    /// A second label follows the first one.
     #[error("a second one")]
     Second,
 }
@@ -151,31 +151,31 @@ pub enum EncryptionProblem {
     /// Unknown version of the envelope.
     #[error("encryption version {0}, expected 0 or 1")]
     Version(u8),
-    /// Shorter than an envelope without content.
+    /// The message is shorter than an empty envelope.
     #[error("encrypted message of {actual} bytes, expected at least {expected}")]
     TooShort {
-        /// Bytes present.
+        /// Number of bytes received.
         actual: usize,
         /// Bytes of the shortest envelope of this version.
         expected: usize,
     },
-    /// Longer than an envelope on a stream may be.
+    /// The envelope is longer than the limit for streams.
     #[error("encrypted message of {bytes} bytes, expected at most {SEALED_STREAM_BYTES_MAX}")]
     TooLarge {
-        /// Bytes declared.
+        /// Declared size of the envelope, in bytes.
         bytes: usize,
     },
     /// None of the local keys authenticates the message: it was encrypted with another key or for
     /// another label, or changed in transit.
     #[error("encrypted, but none of this host's gossip keys decrypts it ({keys} tried)")]
     NoKey {
-        /// Keys tried.
+        /// Number of keys tried.
         keys: usize,
     },
-    /// Authentic, but with invalid padding (version 0).
+    /// The message was decrypted, but has invalid padding (version 0).
     #[error("encrypted message with invalid padding")]
     Padding,
-    /// Authentic, but without content.
+    /// The message was decrypted, but is empty.
     #[error("encrypted message of no bytes")]
     Empty,
 }
@@ -225,19 +225,19 @@ pub enum MsgpackProblem {
     /// A value runs past the end of the input.
     #[error("input ends inside a value")]
     Truncated,
-    /// The only marker that msgpack leaves undefined.
+    /// The data contains `c1`, the only marker that msgpack leaves undefined.
     #[error("marker c1")]
     Reserved,
     /// Too many nested containers.
     #[error("nested deeper than {MSGPACK_DEPTH_MAX}")]
     TooDeep,
-    /// A structure must be a map.
+    /// A structure starts with this marker instead of a map marker.
     #[error("marker {0:02x}, expected a map")]
     NotAMap(u8),
     /// A structure without fields.
     #[error("map without fields")]
     EmptyMap,
-    /// A key must be a string.
+    /// A map key is not a string.
     #[error("key is {0}, expected a string")]
     Key(String),
     /// A field of the wrong type, or a number out of its range.
@@ -274,7 +274,7 @@ pub enum StreamProblem {
     /// The stream, or the compressed message in it, ends inside the message.
     #[error("stream ends inside a message, after {available} bytes")]
     Truncated {
-        /// Bytes present.
+        /// Number of bytes received.
         available: usize,
     },
     /// Bytes fed after the message was complete or an error was returned.

@@ -98,7 +98,7 @@ pub struct Ping<Name = String> {
 }
 
 impl<Name> Ping<Name> {
-    /// A probe of this node. The ack returns to the source of the message.
+    /// Creates a ping for the node named `node`. The ack returns to the source of the message.
     pub fn new(seq_no: u32, node: Name) -> Self {
         Self {
             seq_no,
@@ -130,7 +130,7 @@ pub struct IndirectPing<Name = String> {
 pub struct Ack<Octets = Bytes> {
     /// Sequence number of the answered request.
     pub seq_no: u32,
-    /// Opaque; empty when the peer sent nil (Serf puts a network coordinate here).
+    /// Opaque payload; empty when the peer sent nil (Serf puts a network coordinate here).
     pub payload: Octets,
 }
 
@@ -183,34 +183,34 @@ impl FailureReport {
 /// One message of a datagram, without its containers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message<Name = String, Octets = Bytes> {
-    /// Type 0.
+    /// Direct probe (type 0).
     Ping(Ping<Name>),
-    /// Type 1.
+    /// Request to probe another node (type 1).
     IndirectPing(IndirectPing<Name>),
-    /// Type 2.
+    /// Response to a ping (type 2).
     Ack(Ack<Octets>),
     /// Type 3: the node may be dead.
     Suspect(FailureReport<Name>),
-    /// Type 4.
+    /// Announcement that a node is alive (type 4).
     Alive(Alive<Name, Octets>),
     /// Type 5: the node is dead, or leaves if it accuses itself.
     Dead(FailureReport<Name>),
     /// Type 8: opaque bytes for the application.
     User(Octets),
-    /// Type 11.
+    /// A relay's report that its target did not respond (type 11).
     Nack(Nack),
 }
 
 /// State of a node in a push/pull table, numbered as on the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum NodeState {
-    /// 0
+    /// The node is alive (0).
     Alive,
-    /// 1
+    /// The node is suspected of having failed (1).
     Suspect,
-    /// 2
+    /// The node was declared dead (2).
     Dead,
-    /// 3, HashiCorp 0.1.6 and later.
+    /// The node has left gracefully (3). Only HashiCorp 0.1.6 and later know this state.
     Left,
 }
 
@@ -236,7 +236,7 @@ pub struct PushNode {
 /// One side of a push/pull: the sender's whole table and its application state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PushPull {
-    /// True for an explicit join; the responder echoes it.
+    /// Whether the exchange is an explicit join. The responder echoes this flag.
     pub join: bool,
     /// Every entry of the sender's table that passed validation.
     pub nodes: Vec<PushNode>,
@@ -255,7 +255,7 @@ pub enum StreamMessage {
     PushPull(PushPull),
     /// Type 8: reliable application message.
     User(Bytes),
-    /// Type 13: reason of a HashiCorp peer for rejecting the request.
+    /// Type 13: why the peer rejected the request.
     Error(String),
 }
 

@@ -55,7 +55,7 @@ pub struct ClusterFilter {
 }
 
 impl ClusterFilter {
-    /// `name` is the value of the field in the message, `None` if the key is missing.
+    /// Whether a message with this cluster name passes. `name` is `None` if the field is missing.
     fn accepts(&self, name: Option<&[u8]>) -> bool {
         match name {
             None => self.accept_missing || self.name.is_empty(),

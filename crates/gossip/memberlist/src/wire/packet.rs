@@ -98,10 +98,10 @@ struct PacketReader<'a, Take> {
 }
 
 impl<Take: FnMut(MessageRef<'_>)> PacketReader<'_, Take> {
-    /// `depth` is the number of containers around `message`.
+    /// Decodes a message or container. `depth` is the number of containers around `message`.
     fn read_message(&mut self, message: &[u8], depth: usize, compressed: bool) {
         if self.taken == MESSAGES_PER_PACKET_MAX {
-            // Report this only once: `fail` raises `taken` above the maximum.
+            // Report this only once: `record_error` raises `taken` above the maximum.
             self.record_error(WireError::TooManyMessages);
         }
         if self.taken > MESSAGES_PER_PACKET_MAX {

@@ -49,7 +49,7 @@ pub struct StreamDecoder {
     entries: SkippedEntries,
 }
 
-/// Layer at the start of the buffer.
+/// The layer that the decoder expects next, at the start of its buffer.
 #[derive(Debug)]
 enum DecodeStage {
     /// The label, if there is one.
@@ -58,7 +58,7 @@ enum DecodeStage {
     Envelope,
     /// An envelope of this many bytes.
     Sealed(usize),
-    /// The content of the envelope.
+    /// The type byte of the plaintext message.
     Start,
     Compressed(Scanner),
     Message(Reader),
@@ -302,7 +302,8 @@ struct Reader {
 enum MessagePart {
     /// The first, or only, structure of the message with this type.
     Head(u8),
-    /// The entries of a push/pull, then `user_state_bytes`.
+    /// The `left` remaining entries of a push/pull, followed by `user_state_bytes` of application
+    /// state.
     Entries {
         left: usize,
         user_state_bytes: usize,
@@ -321,7 +322,7 @@ enum ReadProgress {
 }
 
 impl Reader {
-    /// Rejects types that are not allowed on a stream.
+    /// Creates a reader for a message of this type. Fails if the type is not allowed on a stream.
     fn new(type_id: u8) -> Result<Self, WireError> {
         match type_id {
             type_id::PING | type_id::ACK | type_id::PUSH_PULL | type_id::USER | type_id::ERROR => {

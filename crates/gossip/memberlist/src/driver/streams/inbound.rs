@@ -16,7 +16,7 @@ use crate::wire::error::EncryptionProblem;
 use crate::wire::message::{Ack, PushPull, StreamMessage};
 use crate::wire::{StreamEncryption, StreamSide, WireError};
 
-/// Limits for draining a stream after an error reply.
+/// Maximum number of unread bytes that are discarded after an error reply, within `DRAIN_TIMEOUT`.
 const DRAIN_BYTES_MAX: u64 = 256 * 1024;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -29,7 +29,8 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 /// First byte of an [`AppConnection`]. No gossip stream begins with it either.
 pub const APP_CONNECTION_MARK: u8 = b'S';
-/// Initial backoff after a failed accept. Doubles each time, up to one second.
+/// Initial backoff after a failed accept. Doubles each time, up to one second. Also the brief wait
+/// for a first byte when too many connections are already waiting.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(5);
 
 /// Channels that hand non-gossip connections to the application. A connection is closed if its
@@ -45,10 +46,10 @@ pub struct AppChannels {
 /// A connection that speaks one of the application's own protocols.
 #[derive(Debug)]
 pub struct AppConnection {
-    /// The connection.
+    /// The accepted TCP stream, from which nothing has been read.
     pub stream: TcpStream,
-    /// Counts the connection against the inbound limits. The application drops it once it trusts
-    /// the peer.
+    /// Permit that counts the connection against the inbound limits. The application drops it once
+    /// it trusts the peer.
     pub turn: ConnectionPermit,
 }
 
@@ -60,7 +61,7 @@ pub struct ConnectionPermit {
     _address: ConnectionSlot,
 }
 
-/// Slot for one connection of an address, released when dropped.
+/// Counts one connection against its source address's limit until dropped.
 #[derive(Debug)]
 struct ConnectionSlot {
     streams: Arc<Streams>,
@@ -144,7 +145,7 @@ pub(in crate::driver) async fn accept(
 async fn peek_first_byte(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> u8 {
     let patience = turn.as_ref().map_or(ACCEPT_BACKOFF, |_| FIRST_BYTE_TIMEOUT);
     let mut first = [0];
-    // An error appears again in the next read.
+    // Ignore an error here: the next read reports it again.
     let _ = tokio::time::timeout(patience, stream.peek(&mut first)).await;
     first[0]
 }

@@ -30,7 +30,7 @@ impl Streams {
             }
             StreamRequest::Ping { to, ping, deadline } => {
                 let timeout = deadline.saturating_duration_since(Instant::now());
-                // The ping has reported its outcome to the core already.
+                // Ignore the result: `ping` itself reports its progress to the core task.
                 let _ = tokio::time::timeout(timeout, self.ping(to, ping)).await;
             }
             StreamRequest::User { to, payload } => {
@@ -61,7 +61,7 @@ impl Streams {
             }
             Err(StreamError::Ourselves) => {}
             Err(StreamError::Connect(_) | StreamError::Timeout(..) | StreamError::Io(_)) => {
-                // A peer that is down has not sent anything malformed.
+                // Count the failure, but not as malformed input: the peer is probably just down.
                 self.stats.update(|stats| stats.streams_failed += 1);
             }
             Err(error) => self.record_error(to, error),
@@ -131,7 +131,7 @@ impl Streams {
         Ok(with_reservation(remote.user_state, reserved))
     }
 
-    /// See [`Handle::fetch_state`](crate::Handle::fetch_state).
+    /// Fetches a peer's state; see [`Handle::fetch_state`](crate::Handle::fetch_state).
     pub(in crate::driver) async fn fetch(
         &self,
         to: SocketAddr,

@@ -160,7 +160,7 @@ impl Streams {
         bytes: &'a [u8],
     ) -> Result<(MessageReader, Option<StreamMessage>, &'a [u8]), StreamError> {
         let total = reader.fed + bytes.len();
-        // Covers the received bytes and their decoded form.
+        // Reserve memory for both the received bytes and their decoded form.
         reader.reserved.grow_to(2 * total)?;
         let cheap_prefix = reader.cheaply_decodable_len(bytes.len());
         if cheap_prefix > 0 {
@@ -179,7 +179,8 @@ impl Streams {
         let bytes = bytes.to_vec();
         let opened = tokio::task::spawn_blocking(move || {
             let message = reader.feed(&bytes);
-            // Released here and not in the stream's task, which may have been cancelled meanwhile.
+            // Release the decoding slot here, not in the stream's task, which may have been
+            // cancelled meanwhile.
             drop(slot);
             message.map(|message| (reader, message, &[][..]))
         });

@@ -17,7 +17,7 @@ use crate::wire::{
 pub(super) struct Field<'a> {
     structure: &'static str,
     key: &'static str,
-    /// `None` if the key is missing.
+    /// The field's value; `None` if the key is missing.
     value: Option<Value<'a>>,
 }
 
