@@ -1,7 +1,8 @@
 //! Whether this host takes part in gossip. [`crate::detached`] decides between these states.
 
-/// Relation of this host to its cluster. In every state except `Member`, the host may miss gossiped
-/// changes, so it fetches them; see [`crate::detached::follower`].
+/// Whether this host takes part in gossip, and how well peers can reach it. In every state except
+/// `Member`, the host may miss gossiped changes, so it fetches them; see
+/// [`crate::detached::follower`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Attachment {
     /// The host takes part in gossip normally.

@@ -26,7 +26,7 @@ pub struct CatalogDelegate {
     pub awake: Arc<SuspendDetector>,
     /// Responds to queries from other agents.
     pub responder: Arc<QueryResponder>,
-    /// Changes for detached hosts.
+    /// Serves catalog changes to hosts that gossip cannot reach.
     pub feed: Arc<ChangeFeed>,
 }
 

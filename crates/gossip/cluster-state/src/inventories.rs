@@ -54,7 +54,7 @@ impl InventoryReader {
         self.local_inventory(&question.inventory).await
     }
 
-    /// Asks all agents, this one included.
+    /// Collects the inventory of `project` from all agents, including this one.
     pub async fn collect_from_all_hosts(&self, project: &str) -> Inventories {
         let catalog = self.views_rx.borrow().catalog.clone();
         let mut members = self.gossip.members();

@@ -39,7 +39,7 @@ pub enum QueryTopic {
     Reach,
     /// History events, and the details of failed health checks.
     History,
-    /// Calls of the last hour.
+    /// Traffic stats of the last hour.
     Traffic,
     /// Hosts that have died or left.
     Departures,
@@ -47,9 +47,10 @@ pub enum QueryTopic {
     Homes,
     /// Job locks and deploy locks.
     Locks,
-    /// What the member's Docker daemon has of a project's data.
+    /// The inventory of a Compose project's data on the member's Docker daemon.
     Inventory,
-    /// Whether the asking host is a copy of the other, see [`crate::data_homes::machine_copy`].
+    /// Whether the asking machine is a clone of the queried host, see
+    /// [`crate::data_homes::machine_copy`].
     Namesake,
     /// The member's current problems, and its releases.
     Problems,

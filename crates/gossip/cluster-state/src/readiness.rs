@@ -27,8 +27,8 @@ pub const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// or a container that takes a minute to start, must not keep a host from routing.
 const FIRST_CHECKS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Minimum and maximum wait for other agents that restart at the same time. The minimum equals
-/// memberlist's shortest suspicion timeout.
+/// Minimum wait for other agents that restart at the same time as this one. It equals memberlist's
+/// shortest suspicion timeout.
 const PEER_RESTART_WAIT_MIN: Duration = Duration::from_secs(5);
 pub(crate) const PEER_RESTART_WAIT_MAX: Duration = Duration::from_secs(15);
 /// Time allowed for finishing an exchange that a peer has started.
@@ -143,7 +143,8 @@ impl ReadinessGate {
             self.checks_until = Some(now + FIRST_CHECKS_TIMEOUT);
         }
         let mut awaited = progress.pending.clone();
-        // After routing has started, an unknown instance is a new one.
+        // Wait for health checks only at startup. Once routing has started, an instance with an
+        // unknown status is simply new.
         if progress.undecided && !self.is_open {
             awaited.push("first checks");
         }

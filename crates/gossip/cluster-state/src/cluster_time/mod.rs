@@ -23,7 +23,7 @@
 //! which host's clock is wrong.
 //!
 //! The 64 most recently sampled clocks count. Before it corrects its time, a host waits up to 10 s
-//! for five clocks, or for those of all agents if there are fewer. Go Sidecars do not send their
+//! for five clocks, or for those of all members if there are fewer. Go Sidecars do not send their
 //! clocks.
 
 use std::{
@@ -40,8 +40,8 @@ use sys::text::pluralize;
 pub const CLOCK_OFFSET_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of peer clocks kept; the oldest sample is evicted first.
 pub const CLOCKS_MAX: usize = 64;
-/// Clocks required for a correction, this host's included, or those of all agents if they are
-/// fewer.
+/// Number of clocks, including this host's, that are needed to decide on a correction. A smaller
+/// cluster needs the clocks of all its members.
 const CLOCK_QUORUM: usize = 5;
 /// How long to wait for a quorum of clocks. After that, the clocks known so far decide.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -84,7 +84,7 @@ pub struct ClockReading {
 pub struct ClockOffset(Nanos);
 
 impl ClockOffset {
-    /// Converts a time to the other scale.
+    /// Adds this offset to `time`, which converts it to the other time scale.
     #[must_use]
     pub fn translate(self, time: Timestamp) -> Timestamp {
         Timestamp::from_unix_nanos(time.as_unix_nanos().saturating_add(self.0))
@@ -105,7 +105,8 @@ pub struct ClusterClock {
     correction: Nanos,
     /// When the clocks were first seen to disagree, while too few are known to tell which is wrong.
     disputed_since: Option<Duration>,
-    /// This host's clock at the last comparison with others.
+    /// This host's wall-clock time at the zero point of the monotonic clock, as of the last
+    /// comparison with peers' clocks.
     compared: Nanos,
     steady: MonotonicClock,
     /// The cluster's time at the zero point of the monotonic clock, if peers have sent their
@@ -175,7 +176,8 @@ impl ClusterClock {
         self.peers.contains_key(peer)
     }
 
-    /// Whether clocks differ and more of them should be requested.
+    /// Whether the known clocks disagree and are too few to decide, so that more peers should be
+    /// asked for theirs.
     pub fn needs_more_clocks(&self) -> bool {
         self.disputed_since
             .is_some_and(|since| self.steady.last < since + QUORUM_TIMEOUT)
@@ -195,7 +197,7 @@ impl ClusterClock {
         whole_seconds(self.correction)
     }
 
-    /// Time of the next [`ClusterClock::read`], after the first one.
+    /// When [`ClusterClock::read`] must next be called; `None` before the first call.
     pub fn next_deadline(&self) -> Option<Instant> {
         let mut next = self.steady.last + CLOCK_READ_INTERVAL_MAX;
         if let Some(disputed_since) = self.disputed_since.filter(|_| self.needs_more_clocks()) {
@@ -205,8 +207,8 @@ impl ClusterClock {
         Some(base + next.saturating_sub(self.steady.suspended))
     }
 
-    /// Reads this host's own clocks. `agents` is the number of agents in the cluster, this one
-    /// included.
+    /// Reads this host's own clocks. `agents` is the number of cluster members, including this host
+    /// and any Go Sidecars.
     pub fn read(&mut self, own: Now, agents: usize) -> ClockReading {
         self.steady.base.get_or_insert(own.monotonic);
         let at = self.steady.elapsed_at(own.monotonic);

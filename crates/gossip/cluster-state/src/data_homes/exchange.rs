@@ -34,7 +34,7 @@ pub enum Action {
 
 #[derive(Debug)]
 enum Stage {
-    /// Requests the members' tables if they differ from the local one.
+    /// Requesting the homes tables of those members whose table differs from the local one.
     Fetching(Vec<Member>, Arc<Homes>),
     Sending(Vec<Member>, Arc<Homes>),
     Storing,

@@ -154,7 +154,7 @@ impl HomeSync {
         problems
     }
 
-    /// Whether other hosts could have moved a home without the knowledge of this one.
+    /// Whether other hosts could have moved a service's data without this host knowing.
     fn is_unconfirmed(&self, lost: &[LostMember], seen: &HomesContext) -> bool {
         if !seen.sync_peers().is_empty() {
             return !self.has_answer;

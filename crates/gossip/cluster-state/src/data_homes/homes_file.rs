@@ -26,7 +26,7 @@ pub struct StoredHomes {
     pub origin: TableOwner,
 }
 
-/// The host and cluster for which a table is valid.
+/// The host and cluster for which a stored homes table is valid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableOwner {
     /// The name that this host has in the table.
@@ -34,7 +34,7 @@ pub struct TableOwner {
     pub(crate) address: Option<IpAddr>,
     /// ID of the cluster that the table's generation numbers belong to.
     pub(crate) cluster: Option<String>,
-    /// Whether this machine is a [copy](super::machine_copy) of that host.
+    /// Whether this machine is a [clone](super::machine_copy) of the host named in `host`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_copy: bool,
     /// The previous address of this host, if it holds service data and has started at a new

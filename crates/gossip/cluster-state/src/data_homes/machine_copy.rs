@@ -60,7 +60,8 @@ impl MachineCopyQuery {
     /// Returns whether this host is the original of `other`. If `other` is a copy, it is sent to
     /// `copies_tx` for [`report_machine_copies`].
     pub fn respond(&self, other: Self, copies_tx: &watch::Sender<Option<Self>>) -> bool {
-        // On a host with several addresses, the former address still leads to the host itself.
+        // Compare the addresses too: a host with several addresses may have sent this query to
+        // itself, at its former address.
         let is_original = !self.is_copy && other.name == self.name && other.address != self.address;
         if other.is_copy && !self.is_copy {
             copies_tx.send_replace(Some(other));

@@ -71,9 +71,10 @@ impl HomeManager {
         self.step_and_publish(|table, seen| table.handle_query(question, seen))
     }
 
-    /// Makes `host` the home of a service, or forgets the home. Returns the agents that have not
-    /// confirmed it, including this one if it could not store the decision. `client` is the address
-    /// of the requesting machine, or `None` for a local request.
+    /// Records that `host` holds the data of `service` (is its home); `None` clears the service's
+    /// home. Returns the agents that have not confirmed it, including this one if it could not
+    /// store the decision. `client` is the address of the requesting machine, or `None` for a local
+    /// request.
     ///
     /// # Errors
     /// If the table cannot hold the decision.
@@ -210,8 +211,8 @@ impl HomeManager {
     async fn compare_when_due(&self, seed: u64) {
         let mut views_rx = self.views_rx.clone();
         let mut members_rx = self.gossip.members_changed();
-        // Until the join has finished, the only known members may be hosts that started together
-        // with this one.
+        // Wait for the first join. Until then, the only known members may be hosts that have just
+        // started too.
         if !readiness::wait_for_first_join(&mut views_rx).await {
             return;
         }

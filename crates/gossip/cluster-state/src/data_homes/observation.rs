@@ -17,7 +17,7 @@ pub struct HomesContext {
     pub members: Arc<Vec<Member>>,
     /// The advertised address of this host.
     pub address: Option<IpAddr>,
-    /// Whether this host is detached.
+    /// Whether this host has left gossip because peers cannot connect to it.
     pub is_detached: bool,
     /// The current time.
     pub now: Now,

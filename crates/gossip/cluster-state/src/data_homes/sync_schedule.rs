@@ -15,7 +15,8 @@ use sys::backoff::Backoff;
 const ROUND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
 /// Maximum delay between rounds on a detached host, since no member can notify it of a change.
 const DETACHED_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// Number of peers per round: after startup or a change, and in routine rounds.
+/// Number of peers to sync with in a round after startup or a change. Other rounds use
+/// [`ROUTINE_ROUND_PEERS`].
 const URGENT_ROUND_PEERS: usize = 8;
 const ROUTINE_ROUND_PEERS: usize = 2;
 

@@ -45,7 +45,7 @@ pub struct HomesResponse {
 pub struct HomeDecision {
     /// The service's name, such as `shop/db`.
     pub service: String,
-    /// The new home; `None` to forget the home.
+    /// The host that now holds the service's data; `None` to record that no host does.
     pub host: Option<String>,
     /// Why the decision was made.
     pub reason: HomeReason,
@@ -62,7 +62,7 @@ pub struct HomesTable {
 }
 
 impl HomesTable {
-    /// Starts with the table of the previous agent.
+    /// Creates the table from what the previous agent process stored.
     pub fn new(StoredHomes { homes, origin }: StoredHomes) -> Self {
         Self {
             homes: Arc::new(homes),
@@ -258,7 +258,8 @@ impl HomesTable {
 /// currently routed to.
 pub(super) fn services_without_home(view: &View, homes: &Homes) -> Vec<(String, String)> {
     let named = view.routes.named.iter();
-    // The view may predate an operator's command to forget this service's home.
+    // Check the view's own homes table too. If an operator has just cleared a service's home, the
+    // view's routes still name the old host, which must not be recorded again.
     let is_homeless =
         |name: &str| homes.host_of(name).is_none() && view.host.homes.host_of(name).is_none();
     named

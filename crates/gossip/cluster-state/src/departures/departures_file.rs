@@ -44,7 +44,8 @@ fn retain_known_members(
     now: Timestamp,
 ) -> Vec<DepartedHost> {
     stored.retain(|host| members.iter().any(|member| member.name == host.name));
-    // Earlier versions have stored only the members.
+    // Add the failed members that have no entry: earlier agent versions stored only the member
+    // list, not the departed hosts.
     for member in members.iter().filter(|member| member.failed.is_some()) {
         if stored.iter().all(|host| host.name != member.name) {
             stored.push(from_lost_member(member, now));
@@ -85,7 +86,7 @@ pub(crate) fn sort_and_limit_size(mut hosts: Vec<DepartedHost>) -> Vec<DepartedH
     hosts
 }
 
-/// Returns the content of the file.
+/// Encodes the departed hosts as the contents of `departed.json`.
 pub(crate) fn encode(hosts: Vec<DepartedHost>) -> Vec<u8> {
     sys::json::encode(&sort_and_limit_size(hosts))
 }

@@ -65,7 +65,8 @@ pub struct Departures {
     pub gossip: Handle,
     /// The published view, whose catalog contains the departed hosts.
     pub views_rx: watch::Receiver<Arc<View>>,
-    /// Commands to the writer. Weak, because the writer ends with its last sender.
+    /// Sends commands to the catalog writer task. Weak, because that task exits when its last
+    /// sender is dropped.
     pub commands_tx: mpsc::WeakSender<WriterCommand>,
 }
 
@@ -88,7 +89,8 @@ impl Departures {
     ) -> Option<Vec<DepartedHost>> {
         let snapshot = self.snapshot();
         let news = updates_for(&departed, &snapshot);
-        // Deaths are only taken from responses, because those include the instances.
+        // Merge only the hosts that have left. Dead hosts are learned from responses instead,
+        // because a query omits their instances.
         departed.retain(|host| {
             let own = snapshot.departed.get(&*host.name);
             !host.is_dead() && has_valid_name(host) && own.is_none_or(|own| host.supersedes(own))
@@ -257,7 +259,8 @@ impl Departures {
         let mut previous: Option<ClusterId> = None;
         loop {
             let current = member_meta::cluster_of(&own, &members_rx.borrow_and_update());
-            // A host that is leaving is no longer among the members, and has not moved.
+            // `None` does not mean a move to another cluster: while this host is leaving, it is
+            // missing from its own member list.
             if current.is_some() {
                 if previous.is_some() && current != previous {
                     self.send_command(WriterCommand::ClusterChanged).await;

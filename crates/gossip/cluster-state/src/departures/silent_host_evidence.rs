@@ -73,7 +73,8 @@ async fn runs_without_agent(host: &SilentHost) -> bool {
     }
 }
 
-/// Returns a public TCP port of an instance on the machine itself.
+/// Returns a public TCP endpoint of one of the host's instances that has the same IP address as the
+/// host's gossip port.
 fn instance_port(host: &SilentHost) -> Option<SocketAddr> {
     let ip = host.address.ip();
     let mut ports = host

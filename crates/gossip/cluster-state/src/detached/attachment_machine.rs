@@ -41,15 +41,16 @@ use crate::{
     },
 };
 
-/// Interval between observations: in the `Member` state, and in any other state.
+/// How often the gossip and catalog state is read while in the `Member` state. Other states use
+/// [`OBSERVE_INTERVAL_UNREACHABLE`].
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(2);
 const OBSERVE_INTERVAL_UNREACHABLE: Duration = Duration::from_millis(500);
-/// Time between test rounds: while everything is reachable, and after a failure. Polling is needed
-/// because no event signals recovery.
+/// Time between rounds of reachability tests while all tests succeed. After a failure,
+/// [`TEST_RETRY_INTERVAL`] applies. Polling is needed because no event signals recovery.
 const TEST_ROUND_INTERVAL: Duration = Duration::from_secs(90);
 const TEST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of peers asked after a change or a failure, and before this host detaches. One peer is
-/// enough to confirm an earlier result.
+/// Number of peers asked for a reachability test after a change or a failure. A routine round asks
+/// only one, and the rounds before detaching ask [`PEERS_BEFORE_DETACH`].
 const PEERS_PER_ROUND: usize = 3;
 const PEERS_BEFORE_DETACH: usize = 8;
 /// How long all tests must fail before a previously reachable host detaches. A new host detaches
@@ -77,7 +78,7 @@ pub enum Action {
     Change(Attachment),
     /// Exchange member tables with a host that can reach this one.
     Join(SocketAddr),
-    /// Publish these reports, replacing the previous ones.
+    /// Publish these reachability reports, replacing the previous ones.
     Publish(ReportsByPeer),
 }
 
@@ -98,7 +99,7 @@ struct TestTargets {
     has_instances: bool,
 }
 
-/// A round that waits for reports.
+/// A round of reachability tests that is still waiting for the peers' reports.
 #[derive(Debug)]
 struct TestRound {
     peers: Vec<Peer>,
@@ -119,8 +120,8 @@ pub struct AttachmentMachine {
 
     round: Option<TestRound>,
     round_number: usize,
-    /// The last round's targets, probe counts, reports and end time, and the delay until the next
-    /// round.
+    /// The addresses that the last round tested. The next four fields hold that round's probe
+    /// counts, reports and end time, and the delay until the next round.
     tested: Option<TestTargets>,
     at_last_round: ProbeCounts,
     reports: ReportsByPeer,
@@ -139,7 +140,7 @@ pub struct AttachmentMachine {
 }
 
 impl AttachmentMachine {
-    /// Starts as a member.
+    /// Creates the state machine in the `Member` state.
     pub fn new(seen: AttachmentContext, now: Instant) -> Self {
         Self {
             attachment: Member,
@@ -280,7 +281,8 @@ impl AttachmentMachine {
         let is_same = self.tested == subjects;
         let is_accused = self.seen.counts.refutations != self.at_last_round.refutations;
         let pause = match (is_same, is_accused) {
-            // Instances may change constantly, so keep a minimum delay.
+            // The addresses to test have changed. Test them soon, but not immediately, since
+            // instances may change constantly.
             (false, _) => self.pause.min(OBSERVE_INTERVAL / 2),
             (true, true) => self.pause.min(TEST_RETRY_INTERVAL),
             (true, false) => self.pause,
@@ -465,7 +467,8 @@ impl AttachmentMachine {
             Detached => Doubtful,
             Doubtful if has_failure && may_be_detached && is_lasting => Detached,
             _ if has_failure => Doubtful,
-            // Older agents do not test a host that they list as dead.
+            // Peers were asked but none reported, so keep the state. Older agents do not test a
+            // host that they list as dead.
             unchanged if has_asked => unchanged,
             _ => Member,
         }

@@ -31,14 +31,15 @@ pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of held requests. Further requests get an immediate response, and their hosts
 /// poll every [`LONG_POLL_TIMEOUT`].
 const HELD_REQUESTS_MAX: usize = 128;
-/// Number of served snapshots that are kept.
+/// Number of recently served catalog snapshots that are kept, to compute the changes for followers
+/// that have one of them.
 const SERVED_SNAPSHOTS_MAX: usize = 32;
 
 /// Serves followers' long-poll requests for catalog changes.
 #[derive(Debug)]
 pub struct ChangeFeed {
     view_rx: watch::Receiver<Arc<View>>,
-    /// Set once gossip has started.
+    /// The gossip handle; set once gossip has started.
     gossip: OnceLock<Handle>,
     held: Semaphore,
     /// Recently served snapshots, newest first.

@@ -72,7 +72,7 @@ pub struct Follower {
     pub view_rx: watch::Receiver<Arc<View>>,
     /// This host's advertised address. Open connections do not survive a change of it.
     pub advertise_rx: watch::Receiver<IpAddr>,
-    /// Relation of this host to its cluster.
+    /// Whether this host takes part in gossip, and how well peers can reach it.
     pub attachment_rx: watch::Receiver<Attachment>,
     /// Members that cannot connect to this host.
     pub unreaching_rx: watch::Receiver<Vec<SocketAddr>>,
@@ -90,7 +90,7 @@ impl fmt::Debug for Follower {
     }
 }
 
-/// The followed member.
+/// The member that this host currently polls for catalog changes.
 #[derive(Debug)]
 struct FollowedMember {
     address: SocketAddr,
@@ -135,7 +135,8 @@ impl Follower {
         }
     }
 
-    /// Publishes whether the catalog is current, if the replies so far are valid `until` this time.
+    /// Publishes whether the catalog is current. It is if this host receives gossip, or if `until`
+    /// (a time since boot, when the last reply expires) has not passed.
     fn publish_freshness(&self, until: Duration) {
         let is_current = self.attachment_rx.borrow().receives_gossip() || boot_time() < until;
         self.is_current_tx
@@ -210,7 +211,7 @@ impl Follower {
     }
 
     /// Fetches the gossip keys if the source reports that they changed. After a failure, the next
-    /// step tries again.
+    /// poll tries again.
     async fn update_keys(&self, source: &mut FollowedMember) {
         let keys = Some(source.position.keys);
         if source.keys_fetched != keys && self.fetch_keys(source.address).await {
@@ -218,7 +219,8 @@ impl Follower {
         }
     }
 
-    /// Returns the delay before the next request. `before` is the position of the previous one.
+    /// Returns the delay before the next request. `before` is the feed position that the previous
+    /// request was sent with.
     fn next_poll_delay(
         &self,
         source: &FollowedMember,

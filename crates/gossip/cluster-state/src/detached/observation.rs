@@ -19,7 +19,7 @@ const ACKS_WITHOUT_PING: u64 = 20;
 pub struct AttachmentContext {
     /// The advertised gossip address.
     pub address: SocketAddr,
-    /// The catalog.
+    /// This host's current catalog snapshot.
     pub catalog: Arc<Snapshot>,
     /// The live members, including this host, ordered by name.
     pub members: Arc<Vec<Member>>,
@@ -68,8 +68,9 @@ impl AttachmentContext {
         }
     }
 
-    /// Whether a report is about the present address, and from the asked host. The address of a
-    /// lost member may belong to another host by now, or the host to another cluster.
+    /// Whether a report is about this host's current address, and comes from the peer that was
+    /// asked. The address of a dead or departed member may have been reassigned, or that member may
+    /// have moved to another cluster.
     pub(super) fn is_report_valid(&self, peer: &Peer, report: &ReachReport) -> bool {
         let is_same_host = |tester: &Tester| {
             let own = Tester::from_catalog(&self.catalog, &self.members);

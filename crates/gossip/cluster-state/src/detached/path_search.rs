@@ -11,7 +11,8 @@ use super::observation::{AttachmentContext, Peer};
 
 /// Maximum number of hosts asked per search.
 const PEERS_PER_SEARCH_MAX: usize = 8;
-/// Time between searches while services are out of reach, and otherwise.
+/// Time between searches while this host is alone, has a stale catalog, or has instances that peers
+/// cannot reach. Otherwise [`SEARCH_INTERVAL`] applies.
 const URGENT_SEARCH_INTERVAL: Duration = Duration::from_secs(4);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(20);
 

@@ -26,7 +26,7 @@ use crate::{
     status::ClusterStatus,
 };
 
-/// Pending test requests: those of one round, plus those of searches that have not timed out yet.
+/// Reachability test requests in flight, from the current test round and from path searches.
 type PendingTestRequests<'a> =
     FuturesUnordered<BoxFuture<'a, (Peer, TestPurpose, Option<ReachReport>)>>;
 

@@ -18,10 +18,11 @@ pub enum FetchProtocol {
     WholeState,
 }
 
-/// A host that may be followed.
+/// A host that can be polled for catalog changes: its gossip address and the protocol that it
+/// supports.
 pub type SourceCandidate = (SocketAddr, FetchProtocol);
 
-/// The members that may be followed.
+/// The members that can be polled for catalog changes.
 #[derive(Debug)]
 pub struct SourceCandidates {
     all: Vec<SourceCandidate>,
@@ -75,8 +76,9 @@ impl SourceSelector {
         rng: &mut impl Rng,
     ) -> Option<SourceCandidate> {
         self.attempts = self.attempts.saturating_add(1);
-        // Try the member that the last source lost contact with. Do not check that member's losses
-        // in turn: this host would alternate between the halves of a split cluster.
+        // Try a member that has vanished from the last source's member list. Clear `known`, so that
+        // the new source's list is not compared with the old one: this host would otherwise
+        // alternate between the halves of a split cluster.
         if let Some(witness) = self.witness.take() {
             self.known.clear();
             self.last = Some(witness.0);
@@ -115,7 +117,8 @@ impl SourceSelector {
             return false;
         }
         if 2 * members.all.len() <= self.known.len() {
-            // The source may be the one that is cut off, or expelled.
+            // The source has lost at least half of its members, so it may itself be cut off or
+            // expelled. Switch to one of the members that it lost.
             self.known.retain(|member| !members.all.contains(member));
             self.witness = self.known.choose(rng).copied();
         } else if members.all.len() >= self.known.len() {

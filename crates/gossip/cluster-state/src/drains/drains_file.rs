@@ -23,10 +23,10 @@ const DRAINS_FILE: StateFile = StateFile {
     loss_effect: "the agent restores only the drains that other hosts know about",
 };
 
-/// The drains to store. Its serialised form is the file.
+/// This host's drains, as stored in `drains.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredDrains {
-    /// Increases with each change.
+    /// Revision number of these drains; increases with each change.
     #[serde(skip)]
     pub revision: u64,
     /// The drains of single instances.
@@ -39,7 +39,7 @@ pub struct StoredDrains {
 /// Result of the latest attempt to store the drains.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WriteStatus {
-    /// Revision of the drains.
+    /// The [`StoredDrains::revision`] that the agent tried to write.
     pub revision: u64,
     /// Whether that revision is on disk.
     pub is_saved: bool,

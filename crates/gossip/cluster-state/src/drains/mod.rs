@@ -44,7 +44,7 @@ const CLOCK_SETTLE_TIME: Duration = Duration::from_secs(120);
 /// Maximum time between two checks of the wall clock: the monotonic one stops in suspend.
 const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A command to drain or undrain an instance.
+/// A command to drain or undrain an instance, or the whole host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrainOperation {
     /// Start the drain: the instance gets no new traffic.
@@ -95,10 +95,10 @@ struct ActiveDrain {
     until: Option<Timestamp>,
     /// Time of the next check of the wall clock, if the drain has an end.
     check_at: Option<Instant>,
-    /// Time limit for finding the instance; `None` once it was found.
+    /// Deadline for discovery to find the instance of a restored drain; `None` once it was found.
     unclaimed_until: Option<Instant>,
-    /// Set for a restored drain. Its end time is based on the previous agent's clock, and this
-    /// agent's clock may be wrong until this instant.
+    /// Until when this agent's wall clock may still be wrong. Set only for a restored drain, whose
+    /// end time is based on the previous agent's clock.
     clock_settles_at: Option<Instant>,
 }
 
@@ -152,8 +152,8 @@ pub(super) struct Drains {
     active: BTreeMap<InstanceKey, ActiveDrain>,
     host: Option<ActiveDrain>,
     returns: BTreeMap<InstanceKey, PendingUndrain>,
-    /// Set if no drains were stored by a previous run. Then records of the cluster with the status
-    /// `Draining` restore them.
+    /// Whether drains are restored from the `Draining` records that peers hold, because the
+    /// previous agent stored no file.
     restores_from_records: bool,
     /// Whether the drains to store have changed.
     changed: bool,
@@ -162,7 +162,7 @@ pub(super) struct Drains {
 }
 
 impl Drains {
-    /// Restores stored drains; `None` if none were stored.
+    /// Restores the drains in `kept`, which is `None` if the previous agent stored no file.
     pub(super) fn new(kept: Option<Vec<Drain>>, now: Now) -> Self {
         let mut drains = Self {
             active: BTreeMap::new(),
@@ -211,7 +211,7 @@ impl Drains {
         self.active.contains_key(key)
     }
 
-    /// Starts a drain, or replaces its end.
+    /// Starts a drain, or changes its end time.
     pub(super) fn start(&mut self, key: InstanceKey, until: Option<Timestamp>, now: Now) {
         self.returns.remove(&key);
         self.active.insert(key, ActiveDrain::new(until, now));
@@ -223,7 +223,7 @@ impl Drains {
         self.host.map(|drain| HostDrain { until: drain.until })
     }
 
-    /// Starts or ends the drain of the whole host, or replaces its end.
+    /// Starts or ends the drain of the whole host, or changes its end time.
     pub(super) fn set_host_drain(&mut self, drain: Option<HostDrain>, now: Now) {
         self.host = drain.map(|drain| ActiveDrain::new(drain.until, now));
         self.changed = true;

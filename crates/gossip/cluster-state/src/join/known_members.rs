@@ -68,7 +68,7 @@ struct MembersFile {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct IdentityEntry {
-    /// See [`hash_seeds`].
+    /// Hash of the seed list; see [`hash_seeds`].
     seeds: u32,
     cluster: String,
 }
@@ -104,7 +104,7 @@ pub struct KnownMembers {
 }
 
 impl KnownMembers {
-    /// Creates the state of a host without a file.
+    /// Creates an empty member list, as for a host that has no `members.json` yet.
     pub fn new(cluster_name: &str, seeds: &[Seed], name: &str, ip: IpAddr) -> Self {
         let written = MembersFile {
             cluster: cluster_name.to_owned(),
@@ -137,7 +137,8 @@ impl KnownMembers {
         }
     }
 
-    /// Continues the state of the previous agent without a file, as simulated hosts do.
+    /// Takes over the previous agent's members from memory instead of from the file. Used by
+    /// simulated hosts.
     pub fn inherit_from(&mut self, previous: &Self) {
         self.adopt_stored(&previous.written);
     }
@@ -170,7 +171,8 @@ impl KnownMembers {
         }
     }
 
-    /// Membership with which this host starts.
+    /// Returns the stored cluster ID and the hash of the seeds, which this host announces at
+    /// startup.
     pub fn membership(&self) -> Membership {
         let seeds = hash_seeds(&self.written.seeds);
         let stored = self
@@ -246,7 +248,8 @@ impl KnownMembers {
 
     /// Updates the in-memory copy. Returns whether it changed and must be written.
     pub fn update(&mut self, live: &[Member], lost: Vec<LostMember>) -> bool {
-        // The stored members may not have been contacted yet.
+        // Keep the stored members while this host is alone under a new name or address: they may
+        // not have been contacted yet.
         if live.len() <= 1 && lost.is_empty() && !self.is_same_host {
             return false;
         }

@@ -54,7 +54,7 @@ pub trait KeyRenewal: Send + Sync {
     /// host is alone.
     fn is_expelled(&self) -> bool;
 
-    /// Asks these seeds for keys.
+    /// Asks these seeds for the current gossip keys.
     fn renew(&self, seeds: Vec<SocketAddr>) -> BoxFuture<'_, RenewalOutcome>;
 }
 
@@ -82,7 +82,7 @@ pub struct Joiner {
     joined: BTreeSet<Seed>,
     /// Seeds that are this host.
     own: BTreeSet<Seed>,
-    /// The problem of each seed that fails.
+    /// The problem to report for each seed that could not be joined.
     seed_errors: BTreeMap<Seed, Problem>,
     /// The failing seeds that have rejected this host.
     refusing: BTreeSet<Seed>,
@@ -239,7 +239,7 @@ impl Joiner {
         let (mut addresses, mut seed_errors) = resolve_seeds(&self.seeds, &self.resolver).await;
         self.addresses.clone_from(&addresses);
         if self.has_no_address(&addresses) {
-            // Otherwise a seed would announce this host's loopback address to the cluster.
+            // Do not join yet: a seed would announce this host's loopback address to the cluster.
             let problem = Problem::failed(
                 "seeds",
                 "this host cannot join a cluster until it has an address",

@@ -5,7 +5,7 @@ use std::fmt;
 use memberlist::{JoinError, JoinErrorKind};
 use problem::{Problem, shell_quote};
 
-/// The default ports of gossip and of the API.
+/// The default gossip port.
 const GOSSIP_PORT: u16 = 7946;
 const API_PORT: u16 = 7777;
 
@@ -72,9 +72,9 @@ impl SeedErrorKind {
 /// The source of a host's join line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JoinLineSource {
-    /// `SIDECAR_JOIN`.
+    /// The join line comes from `SIDECAR_JOIN`.
     Setting,
-    /// The state directory.
+    /// The join line is stored in the state directory.
     Stored,
 }
 
@@ -112,7 +112,8 @@ impl fmt::Display for Seed {
 pub struct Seeds {
     /// The configured seeds.
     pub list: Vec<Seed>,
-    /// Set if this host uses a join line, so that remedies refer to it.
+    /// Where this host's join line (the token from `sidecar invite` or `sidecar join-token`) came
+    /// from; `None` if it uses none.
     pub line: Option<JoinLineSource>,
     /// Name of the cluster.
     pub cluster_name: String,
@@ -191,8 +192,8 @@ impl Seeds {
             Expelled | Uninvited => problem
                 .fix(format!("run this on a member, and {replace}"))
                 .run("sudo sidecar invite"),
-            // The seed may have printed the line with `join-token`, and never have been restarted
-            // with it.
+            // The join line may come from `sidecar join-token` on a seed whose agent was never
+            // restarted to use the new key.
             Gossip(_) if self.line.is_some() => problem
                 .fix(format!(
                     "run this on {host}, which also activates a key that its agent does not \

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 const LOCK_EXPIRY_SECONDS: u32 = 30;
 /// Seconds without a renewal after which the holder's machine is probed.
 const PROBE_AFTER_SECONDS: u32 = 3;
-/// Maximum number of locks, and maximum length of the name of a job or a host.
+/// Maximum number of locks that this host grants at a time.
 const LOCKS_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 512;
 

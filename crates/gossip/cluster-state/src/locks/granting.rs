@@ -38,7 +38,7 @@ pub enum Action {
 #[derive(Debug)]
 pub struct GrantorMachine {
     table: GrantTable,
-    /// End of the current second; `None` while idle.
+    /// Time of the next one-second tick; `None` while there are no locks.
     tick_at: Option<Instant>,
     outstanding_probes: usize,
     /// The holders whose machines have answered a probe in this second.
@@ -47,7 +47,7 @@ pub struct GrantorMachine {
 }
 
 impl GrantorMachine {
-    /// Starts with the table of the previous agent.
+    /// Creates the state machine with the locks that the previous agent had granted.
     pub fn new(table: GrantTable, now: Instant) -> Self {
         Self {
             table,
@@ -88,8 +88,8 @@ impl GrantorMachine {
         answer
     }
 
-    /// Counts one second if it is due, however late the call is. `members` are those that are alive
-    /// or suspect.
+    /// Ages the locks by one second if a tick is due, however late the call is. `members` are those
+    /// that are alive or suspect.
     pub fn handle_timeout(&mut self, members: &[Member], catalog: &Snapshot, now: Instant) {
         if self.poll_timeout().is_none_or(|due| now < due) {
             return;

@@ -37,7 +37,8 @@ pub(super) const LOCKS_FILE: StateFile = StateFile {
 /// The locks that this host grants. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Grantor {
-    /// Locked while the file is written, so it is only used from blocking threads.
+    /// The grantor's state machine. The mutex is held while the file is written, so use it only
+    /// from blocking threads.
     granting: Arc<Mutex<GrantorMachine>>,
     directory: StateDirectory,
     changed: Arc<Notify>,

@@ -16,7 +16,7 @@ const DEPLOY_LOCK_TTL: Duration = Duration::from_secs(15);
 pub(super) struct LockDemand {
     /// The value that [`Job::starts`] will have after the last granted start.
     starts_due: u64,
-    /// Deadline for the granted starts.
+    /// Deadline by which Compose must have started the job after the last grant.
     start_by: Option<Instant>,
     /// Expiry of a deploy lock, which has no container to watch.
     deploy_lock_until: Option<Instant>,

@@ -30,7 +30,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct LockHolder {
     /// Gossip handle, used to query other hosts.
     pub gossip: Handle,
-    /// The grantor of this host.
+    /// This host's own lock grantor, which is called directly instead of over the network.
     pub own: Grantor,
     /// The published view, which says which hosts have each service's data.
     pub views_rx: watch::Receiver<Arc<View>>,

@@ -59,7 +59,7 @@ pub enum HolderRequest {
         job: String,
         /// The services that the job depends on.
         dependencies: Vec<String>,
-        /// Receives the outcome.
+        /// Receives whether the lock was granted.
         outcome_tx: oneshot::Sender<LockOutcome>,
     },
     /// Acquires or renews the deploy lock, which lets this host replace the containers of a
@@ -67,7 +67,7 @@ pub enum HolderRequest {
     DeployLock {
         /// The service's name, such as `shop/worker`.
         service: String,
-        /// Receives the outcome.
+        /// Receives whether the lock was granted.
         outcome_tx: oneshot::Sender<LockOutcome>,
     },
     /// Releases the deploy lock of this service.
@@ -103,14 +103,14 @@ pub struct HolderMachine {
     locks: BTreeMap<String, JobLock>,
     /// When to take over the previous agent's locks; `None` once that is done.
     inherit_at: Option<Instant>,
-    /// When all jobs were last scanned, and whether there were any.
+    /// When this host's job containers were last scanned.
     scanned_at: Instant,
     has_jobs: bool,
     actions: VecDeque<Action>,
 }
 
 impl HolderMachine {
-    /// Starts without locks.
+    /// Creates the state machine, with no locks held.
     pub fn new(seen: &LockContext) -> Self {
         Self {
             locks: BTreeMap::new(),
@@ -278,9 +278,9 @@ struct JobLock {
     stage: Stage,
     /// Whether the next round should begin immediately.
     is_due: bool,
-    /// Requests for the next round.
+    /// API requests for this lock that wait for its next round.
     requests: Vec<HolderRequest>,
-    /// Attempts of this round that have no outcome yet.
+    /// Reply channels of the callers that are waiting for this round to acquire the lock.
     attempts: Vec<oneshot::Sender<LockOutcome>>,
     dependencies: Vec<String>,
     demand: LockDemand,
@@ -462,8 +462,9 @@ impl JobLock {
         }
     }
 
-    /// Renews or releases the lock. A renewal also takes it at new grantors, and for a job that has
-    /// started without it.
+    /// Renews the lock if it is still needed, and otherwise releases it. A renewal is an ordinary
+    /// lock request, so it also acquires the lock from new grantors, or for a job that was started
+    /// without it.
     fn renew_or_release(
         &mut self,
         grantors: Grantors,

@@ -101,10 +101,10 @@ pub struct MemberMeta<'a> {
     pub zone: &'a str,
     /// The member's region, not validated.
     pub region: &'a str,
-    /// Set if the member accepts tunnels.
+    /// Whether tunnels to the member are optional or required; `None` if it accepts none.
     pub tunnels: Option<TunnelMode>,
     /// Fingerprint of the member's host key; unverified until a connection proves it. A member that
-    /// has one accepts the peer connections of `keys`.
+    /// has one accepts the `keys` crate's peer connections.
     pub host_key: Option<Fingerprint>,
     /// Start time of the agent, in whole seconds; see `replica::restart_records`.
     pub started: Option<Timestamp>,
@@ -269,9 +269,9 @@ impl<'a> MemberMeta<'a> {
         Ok(meta.into())
     }
 
-    /// Returns the start of the JSON object.
+    /// Returns the start of the JSON object, with the fields that are never omitted to save space.
     fn required_fields(&self) -> String {
-        // Same keys in the same order as in Go Sidecar, which never writes another state.
+        // Use the same keys in the same order as Go Sidecar, whose `State` is always `Running`.
         let mut meta = String::from("{\"ClusterName\":");
         json::write_json_string(&mut meta, &self.cluster_name);
         meta.push_str(",\"State\":\"Running\",\"Generation\":");
@@ -344,7 +344,7 @@ impl<'a> MemberMeta<'a> {
     }
 }
 
-/// Returns only [`MemberMeta::kind`].
+/// Returns which software a member runs; cheaper than a full [`MemberMeta::parse`].
 pub fn kind(meta: &[u8]) -> Kind {
     RawFields::parse(meta).0
 }
@@ -354,7 +354,7 @@ pub fn is_agent(meta: &[u8]) -> bool {
     kind(meta) == Kind::Ours
 }
 
-/// Returns only [`MemberMeta::host_key`].
+/// Returns the fingerprint of a member's host key, without parsing the other fields.
 pub fn host_key(meta: &[u8]) -> Option<Fingerprint> {
     find_string(meta, HOST_KEY_FIELD_PREFIX)?.parse().ok()
 }
@@ -364,7 +364,7 @@ pub fn accepts_tunnels(meta: &[u8]) -> bool {
     str::from_utf8(meta).is_ok_and(|text| text.contains(TUNNELS_FIELD_PREFIX))
 }
 
-/// Returns only [`MemberMeta::membership`].
+/// Returns a member's cluster ID and seed hash, without parsing the other fields.
 pub fn membership(meta: &[u8]) -> Option<Membership> {
     parse_membership(find_string(meta, CLUSTER_FIELD_PREFIX)?)
 }

@@ -25,7 +25,7 @@ use crate::{
 };
 
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum members under test.
+/// Maximum number of members whose network paths are tested at a time.
 pub const TESTED_PEERS_MAX: usize = 256;
 
 /// Tests and publishes the broken paths; never returns. `unreached_rx` names the members whose
@@ -49,7 +49,8 @@ pub async fn watch_broken_paths(
             .take(TESTED_PEERS_MAX)
             .map(|name| test_path(&gossip, name));
         let mut peers: Vec<_> = join_all(tests).await.into_iter().flatten().collect();
-        // A single failure may be a restart of the agent.
+        // Report only paths that have failed twice in a row: one failure may just be a restart of
+        // the peer's agent.
         let before = std::mem::replace(&mut failed, peer_names(&peers));
         peers.retain(|path| before.contains(&path.peer));
         unanswered.retain(|name| failed.contains(name));

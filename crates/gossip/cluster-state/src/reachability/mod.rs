@@ -53,7 +53,7 @@ const CONCURRENT_TESTS_MAX: usize = 4;
 /// Connect timeout. Linux retransmits a lost SYN after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Reports by the name of their peer.
+/// Reachability reports, keyed by the name of the peer that ran the test.
 pub type ReportsByPeer = BTreeMap<String, ReachReport>;
 
 /// A peer's report on whether it can connect to this host.
@@ -64,7 +64,7 @@ pub struct ReachReport {
     pub(crate) address: Option<SocketAddr>,
     /// Error of the connection to the gossip address; `None` if it succeeded.
     gossip: Option<String>,
-    /// Endpoints that refused the connection.
+    /// Instance endpoints that the peer could not connect to.
     pub(crate) instances: Vec<UnreachableEndpoint>,
     /// The peer that ran the test; `None` from agents before 0.5.0.
     pub(crate) tester: Option<Tester>,
@@ -92,7 +92,8 @@ impl ReachReport {
 #[serde(default)]
 pub struct Tester {
     pub(crate) name: String,
-    /// The two parts of the tester's [`memberlist::Membership`].
+    /// The tester's cluster ID. Together with `seeds`, it forms the tester's
+    /// [`memberlist::Membership`].
     cluster: Option<String>,
     seeds: u32,
     pub(crate) has_instances: bool,
@@ -115,7 +116,8 @@ impl Tester {
     pub(crate) fn shares_cluster_with(&self, other: &Self) -> bool {
         match (&self.cluster, &other.cluster) {
             (Some(ours), Some(theirs)) => ours == theirs,
-            // A host with other seeds, or with none, may have been taken out on purpose.
+            // Without both cluster IDs, compare the seeds. A host with other seeds, or with none,
+            // may have been removed from the cluster on purpose.
             _ => self.seeds != 0 && self.seeds == other.seeds,
         }
     }

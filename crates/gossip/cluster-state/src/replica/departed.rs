@@ -37,7 +37,7 @@ impl Replica {
         }
     }
 
-    /// Returns the instances that a member had at its last contact.
+    /// Returns the instances that a departing member had when it was last heard from.
     fn last_instances(&self, name: &str, last_heard: Option<Timestamp>) -> Vec<Arc<Service>> {
         // A Go Sidecar writes tombstones for a host that it finds dead, and they may arrive before
         // the notification of the death.
@@ -51,7 +51,8 @@ impl Replica {
         existing.cloned().collect()
     }
 
-    /// Merges entries of an earlier agent or of a peer, and removes those that have expired.
+    /// Merges departed hosts that the previous agent stored or a peer sent, and removes expired
+    /// entries.
     pub(crate) fn merge_departed(&mut self, hosts: Vec<DepartedHost>, now: Now) {
         for host in hosts {
             self.state.merge_departed(host, now);

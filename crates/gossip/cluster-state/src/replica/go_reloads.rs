@@ -23,7 +23,7 @@ const RELOAD_DELAY_MAX: Duration = Duration::from_secs(300);
 /// next state exchange.
 const SECOND_RELOAD_DELAY_MIN: Duration = Duration::from_secs(30);
 
-/// The reloads for the instances that have recently changed their address.
+/// Pending Go Sidecar proxy reloads, one entry per instance that has recently changed its address.
 #[derive(Debug, Default)]
 pub(super) struct GoReloads(BTreeMap<InstanceKey, ScheduledReload>);
 
@@ -37,7 +37,7 @@ struct ScheduledReload {
 }
 
 impl GoReloads {
-    /// Schedules the reloads for a new address.
+    /// Schedules the Go Sidecar proxy reloads for an instance whose address has changed.
     pub(super) fn schedule(&mut self, key: &InstanceKey, now: Instant) {
         self.0
             .retain(|_, reload| reload.due.is_some() || now < reload.changed_at + RELOAD_DELAY_MAX);
@@ -77,7 +77,7 @@ impl Replica {
     /// Publishes one tombstone for all reloads that are due.
     pub(super) fn reload_go_members(&mut self, now: Now) {
         let due = self.go_reloads.take_due(now.monotonic);
-        // An instance that has gone has a tombstone of its own.
+        // Skip removed instances: their real tombstone already triggers a reload.
         let moved = due.iter().find_map(|key| self.live_record(key));
         let Some(moved) = moved.filter(|_| !self.go_members.is_empty()) else {
             return;

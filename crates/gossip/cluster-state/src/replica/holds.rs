@@ -11,7 +11,7 @@ use catalog::{ClaimantGroup, Now, Service};
 
 use super::{InstanceKey, Replica, key_of};
 
-/// Time for which a hold lasts without a renewal.
+/// How long a deploy's hold keeps traffic away from new instances unless it is renewed.
 const HOLD_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of services with a hold.
 pub const HOLDS_MAX: usize = 256;
@@ -42,7 +42,7 @@ pub(super) struct TrafficHold {
 }
 
 impl Replica {
-    /// Starts, renews or ends the hold of a service.
+    /// Starts, renews or ends a hold, which keeps traffic away from the service's new instances.
     pub(crate) fn apply_hold_command(
         &mut self,
         service: &str,

@@ -58,7 +58,7 @@ pub(super) struct LocalInstance {
     /// Names of its container, including former ones: a deploy may rename the old container to free
     /// its name.
     container_names: Vec<String>,
-    /// Set if the instance has crashed. The crash is announced until another instance replaces it.
+    /// When the instance crashed, if it has. It stays listed until another instance replaces it.
     crash: Option<CrashedInstance>,
     /// Whether the instance keeps serving, or stays listed after a crash, because no other instance
     /// replaces it.
@@ -73,8 +73,8 @@ pub(super) struct LocalInstance {
     pub(super) are_claims_decided: bool,
     /// Time of the next refresh, if a peer needs refreshes.
     refresh_at: Instant,
-    /// Start of the current refutation window, and the refutations of other hosts' live records in
-    /// it.
+    /// Start of the current rate-limit window, and how often in it this host has overridden another
+    /// host's conflicting record of this instance.
     pub(super) refuted: Option<(Instant, u8)>,
 }
 
@@ -83,8 +83,8 @@ pub(super) struct LocalInstance {
 #[derive(Debug, Clone, Copy)]
 struct CrashedInstance {
     ended: Timestamp,
-    /// After this time, an instance that has been replaced is not listed again; `None` until the
-    /// first announcement.
+    /// End of the [`SIMULTANEOUS_CRASH_WINDOW`]: after it, an instance that has been replaced is
+    /// not listed again. `None` until the crash is first announced.
     settled_at: Option<Instant>,
 }
 
@@ -202,7 +202,8 @@ impl LocalInstance {
             Status::Alive if self.crash.is_none() => !self.is_last || is_newer(other, own_age),
             _ if self.crash.is_none() => false,
             _ if self.stays_listed_beside(other) => false,
-            // `other` may have crashed as well.
+            // An unhealthy `other` may have crashed too. If this instance is already listed as the
+            // last one, it gives way only to a newer one.
             Status::Unhealthy => !self.is_last || is_newer(other, own_age),
             _ => true,
         }
@@ -434,7 +435,8 @@ impl Replica {
         })
     }
 
-    /// The record of an instance of this host, once it has its final status.
+    /// Returns the record of a local instance; `None` before the first join, and while an undrain
+    /// temporarily announces the instance as `Unknown`.
     pub fn final_record(&self, id: &str) -> Option<&Arc<Service>> {
         let key = self.local_keys_with_id(id).into_iter().next()?;
         let record = self.state.record(&key.0, &key.1);
@@ -552,8 +554,7 @@ impl Replica {
             (None, false) if self.awaits_peers => return,
             (_, false) => Status::Unknown,
         };
-        // Go Sidecar ignores a change from `Draining` to `Alive`, so for it an instance returns by
-        // way of `Unknown`.
+        // Go Sidecar ignores a change from `Draining` to `Alive`, so announce `Unknown` in between.
         let status = match status {
             Status::Alive if self.drains.is_in_first_undrain_step(key) => Status::Unknown,
             Status::Alive if was_draining && self.needs_refresh(key) => {
@@ -628,7 +629,7 @@ impl Replica {
         let updated = now.wall.max(newer_than.next());
         self.last_timestamp = self.last_timestamp.max(updated);
         let record = Arc::new(Service { updated, ..record });
-        // Compare with the stored record before `apply` replaces it.
+        // Compare with the stored record before `apply_record` replaces it.
         let brief = self.is_status_only_change(&record);
         let is_new = self.apply_record(record.clone(), RecordAuthor::Own, now);
         if is_new {

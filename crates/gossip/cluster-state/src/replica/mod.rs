@@ -77,7 +77,8 @@ const RELAYED_CHANGES_MAX: usize = 64;
 pub struct RecordBroadcast {
     /// The whole record.
     pub record: Arc<Service>,
-    /// Only the status and the timestamp are new, and all receivers understand a status update.
+    /// Whether the short status message is enough: only the status and timestamp have changed, and
+    /// no member is a Go Sidecar.
     pub is_status_only: bool,
     /// The message that brought the record, if it was accepted unchanged: it is relayed as
     /// received.
@@ -118,9 +119,11 @@ pub struct Replica {
     drains: Drains,
     holds: Vec<TrafficHold>,
     local_claims: LocalClaims,
-    /// See [`catalog::LocalHost::loopback_ports`].
+    /// Ports of static services that also listen on a loopback address; see
+    /// [`catalog::LocalHost::loopback_ports`].
     loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
-    /// Local instances whose records do not yet show the current states of their claims.
+    /// Local instances that must be re-announced because the state of one of their ServicePort
+    /// claims has changed.
     outdated: BTreeSet<InstanceKey>,
     /// Members that take a ServicePort without waiting for its current owner: Go Sidecars and older
     /// agents.
@@ -223,7 +226,7 @@ impl Replica {
         self.drains.take_changed(self.is_startup_complete())
     }
 
-    /// Name of this host, and of its node.
+    /// Name of this host, which is also its gossip node name.
     pub fn hostname(&self) -> &str {
         &self.hostname
     }
@@ -467,7 +470,7 @@ impl Replica {
                 self.refreshes.insert((at, key));
                 break;
             }
-            // The last Go Sidecar may have gone.
+            // Check again: the last Go Sidecar may have left since this refresh was scheduled.
             if self.needs_refresh(&key) {
                 self.schedule_refresh(&key, now.monotonic + refresh_interval(&key.1));
                 self.refresh(&key, now);
@@ -475,12 +478,13 @@ impl Replica {
         }
     }
 
-    /// Applies the limits for one host to the changes of the current input.
+    /// Enforces the per-host limits on instances and ports, and adds the resulting changes to the
+    /// effects.
     pub(crate) fn enforce_limits(&mut self, now: Now) {
         self.effects.changes.extend(self.state.enforce_limits(now));
     }
 
-    /// Hosts that have reached a limit.
+    /// Hosts that have reached the per-host limit on instances or ports.
     pub(crate) fn overloaded_hosts(&self) -> impl Iterator<Item = (&str, catalog::HostLoad)> {
         self.state.overloaded_hosts()
     }
@@ -517,7 +521,8 @@ impl Replica {
         let republished: Vec<Arc<Service>> = own.chain(buried).cloned().collect();
         let keys: BTreeSet<InstanceKey> = republished.iter().map(|record| key_of(record)).collect();
         let mut changes = self.state.forget_newer_than(limit, now);
-        // These are published again before readers see the change.
+        // Hide the removal of the records that are republished below, so that readers never see
+        // them disappear.
         changes.retain(|change| !keys.contains(&key_of(&change.service)));
         if let Some(moved) = moved {
             self.sole_owner_since = moved.translate(self.sole_owner_since);
@@ -575,12 +580,12 @@ impl Replica {
 
     /// Applies the record of another host, and relays it if it is new.
     fn merge_and_relay(&mut self, author: RecordAuthor, record: Arc<Service>, now: Now) {
-        // Compare with the stored record before `apply` replaces it.
+        // Compare with the stored record before `apply_record` replaces it.
         let brief = self.is_status_only_change(&record);
         let is_new = self.apply_record(record.clone(), author, self.to_cluster_time(now));
         if is_new {
-            // The stored record may differ from the received one: `Draining` persists. A tombstone
-            // may be dropped already.
+            // Relay the stored record, since the merge may have kept the status `Draining`. Fall
+            // back to the received one if it is a tombstone that has already been dropped.
             let stored = self.state.record(&record.hostname, &record.id).cloned();
             self.effects.broadcasts.push(RecordBroadcast {
                 record: stored.unwrap_or(record),

@@ -24,9 +24,9 @@ use super::{InstanceKey, Replica, key_of};
 /// The other host counts as alive for this long after its last sign of life. Each of its state
 /// exchanges is such a sign: every 20 s, or every 2 min in a cluster of a thousand.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(300);
-/// Gossip needs 2 s to find out whether another host of this name exists.
+/// How long to wait for gossip to check whether another host has this name. The check takes 2 s.
 const CONFLICT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum difference of correct clocks.
+/// Maximum assumed skew between two correctly set clocks.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of times per [`REFUTATIONS_WINDOW`] that this host refutes another host's live
 /// record of a local instance.
@@ -38,7 +38,7 @@ const REFUTATIONS_WINDOW: Duration = Duration::from_secs(60);
 /// A conflict with another live host that uses this host's name.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NameConflict {
-    /// The host counts as alive until then.
+    /// Until when the other host with this name is assumed to be alive.
     pub(super) until: Instant,
     evidence: NameConflictEvidence,
 }
@@ -48,9 +48,9 @@ pub(super) struct NameConflict {
 enum NameConflictEvidence {
     /// Records under this name that this host did not write.
     Records,
-    /// An address that gossip is still checking.
+    /// Another address claims this name, and gossip is still checking it.
     Examined,
-    /// An address that has responded to gossip's check.
+    /// Another address claims this name, and has responded to gossip's check.
     Reported,
 }
 
@@ -72,7 +72,8 @@ impl Replica {
         });
     }
 
-    /// Ends the check: the other address was a former one of this host.
+    /// Ends a suspected name conflict, because the other address turned out to be a former address
+    /// of this host.
     pub fn name_conflict_dismissed(&mut self, now: Now) {
         let examined = |name_conflict: &&mut NameConflict| {
             name_conflict.evidence == NameConflictEvidence::Examined
@@ -281,7 +282,8 @@ impl Replica {
             .min(self.plausible_timestamp_max(now))
     }
 
-    /// Timestamp ahead of the current time that peers still accept.
+    /// Returns a future timestamp that peers safely accept: half of [`FUTURE_TIMESTAMP_MAX`] ahead
+    /// of the cluster's time.
     fn plausible_timestamp_max(&self, now: Now) -> Timestamp {
         self.to_cluster_time(now)
             .wall

@@ -98,8 +98,8 @@ impl Replica {
         self.outdated.remove(key);
     }
 
-    /// Decides a claim, from the facts about the instance `only` or else about all instances of the
-    /// cluster.
+    /// Decides whether a local service holds a ServicePort or waits for it. If `only` is given,
+    /// only that instance is considered; otherwise all competing instances in the cluster are.
     fn decide_claim(&mut self, claim: &PortClaim, only: Option<&InstanceKey>, now: Now) {
         let own: Vec<(&InstanceKey, &LocalInstance)> =
             match only {
@@ -175,7 +175,7 @@ impl Replica {
         Service { ports, ..record }
     }
 
-    /// Forgets the claims of instances that have gone.
+    /// Removes the expired ServicePort claims of instances that no longer exist.
     pub(super) fn sweep_claims(&mut self, now: Now) {
         let in_use = || self.instances.values().flat_map(claims_of).collect();
         self.local_claims.sweep_expired(in_use, now.monotonic);

@@ -54,8 +54,9 @@ impl Replica {
         Self { uptime, ..self }
     }
 
-    /// Announces a healthy record of this host as unknown if it has an assigned port, precedes the
-    /// boot, and no source has found its instance yet.
+    /// Re-announces a healthy record of this host as `Unknown` if its port may belong to another
+    /// container by now: Docker assigned the port, the record predates this host's boot, and
+    /// discovery has not found the instance yet.
     pub(super) fn mark_unknown_if_before_boot(&mut self, record: &Service, now: Now) {
         let Some(Uptime { length, at }) = self.uptime else {
             return;

@@ -64,7 +64,8 @@ struct AckQuery {
     subject: AckSubject,
     began: Instant,
     until: Instant,
-    /// Set once the subject is final; then the requests start.
+    /// Whether sending the requests has begun, which waits until the record to confirm has its
+    /// final status.
     is_asked: bool,
     /// Agents that have not responded, each with the time of the next request and its backoff.
     unanswered: BTreeMap<String, (Instant, Backoff)>,
@@ -80,7 +81,8 @@ struct PendingAck {
     expected: Vec<ExpectedRecord>,
     /// Expiry of the request.
     until: Instant,
-    /// The first snapshot that meets the request.
+    /// Version of the first catalog snapshot that contains the expected records; `None` while the
+    /// catalog lacks them.
     version: Option<u64>,
 }
 
@@ -107,7 +109,7 @@ pub(crate) enum AckOutput {
     Done {
         /// ID of the confirmation query.
         number: u64,
-        /// The result.
+        /// Which hosts have confirmed, and which have not.
         applied: AckResult,
     },
 }
@@ -133,7 +135,8 @@ impl RouteAcks {
         now: Instant,
     ) {
         let mut unanswered = BTreeMap::new();
-        // Nothing is sent to this host itself.
+        // This host must confirm too, but needs no request, so schedule its entry for the query's
+        // deadline.
         unanswered.insert(us.to_owned(), (now + within, REQUEST_RETRY_BACKOFF));
         for name in peers.to_ask {
             unanswered.insert(name, (now, REQUEST_RETRY_BACKOFF));

@@ -18,7 +18,7 @@ pub(crate) struct ExpectedRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StoredRecord {
     pub(crate) stamp: Timestamp,
-    /// Whether the instance receives traffic.
+    /// Whether the catalog lists the instance as alive.
     pub(crate) is_alive: bool,
     /// Whether a route excludes the instance.
     pub(crate) is_left_out: bool,

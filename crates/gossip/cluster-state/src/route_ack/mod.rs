@@ -50,7 +50,7 @@ impl AckResult {
     }
 }
 
-/// Confirmation of a host.
+/// One host's confirmation that its proxy has applied a change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Confirmation {
     /// Name of the host.
@@ -84,10 +84,11 @@ impl AckSubject {
     }
 }
 
-/// Instances, and whether the hosts have to route to all of them or to none.
+/// The routing state that hosts are asked to confirm: that they route to all of these instances, or
+/// to none of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpectedRouting {
-    /// The instances, as their origins wrote them.
+    /// The instances' records, as their own hosts announced them.
     pub records: Arc<[Arc<Service>]>,
     /// `true` if the hosts have to route to all instances, `false` if to none.
     pub is_routed: bool,

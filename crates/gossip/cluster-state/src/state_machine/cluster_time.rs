@@ -1,4 +1,4 @@
-//! The cluster's time, and the consequences of a correction.
+//! Keeps the state machine on the cluster's time, and handles clock corrections and long pauses.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -22,8 +22,8 @@ impl ClusterMachine {
         self.clock.set_suspended_total(total);
     }
 
-    /// Returns the cluster's time for the readings `own` of this host's clocks, after applying the
-    /// consequences of a correction.
+    /// Converts `own`, a reading of this host's clocks, to the cluster's time. Also handles any
+    /// clock jump or long pause that the reading reveals.
     pub(super) fn cluster_now(&mut self, own: Now) -> Now {
         self.own_clock = own.wall;
         let reading = self.clock.read(own, self.snapshot().members.size());
@@ -96,7 +96,8 @@ impl ClusterMachine {
         }
     }
 
-    /// Records the clock in an agent's message. Returns the cluster's time afterwards.
+    /// Records the sender's clock from the header of an agent's message. Returns the updated
+    /// cluster time.
     pub(super) fn record_peer_clock(
         &mut self,
         head: &anti_entropy::MessageHeader,

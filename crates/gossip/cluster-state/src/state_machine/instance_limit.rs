@@ -29,7 +29,8 @@ pub(crate) struct InstanceQuota {
 }
 
 impl InstanceQuota {
-    /// Returns the part of an update that is within the limits.
+    /// Applies the per-host limits to an update. Returns it unchanged if it fits, without its ports
+    /// if only they exceed the limit, and `None` if there are too many instances.
     pub(crate) fn admit(&mut self, mut update: LocalUpdate, now: Instant) -> Option<LocalUpdate> {
         if let LocalUpdate::Gone { id } = &update {
             if self
@@ -67,7 +68,7 @@ impl InstanceQuota {
         Some(update)
     }
 
-    /// Forgets an instance. Returns the number of ports in its share.
+    /// Releases the quota that an instance uses. Returns the number of ports that this frees.
     fn release(&mut self, id: &str) -> usize {
         self.waiting.retain(|_, waiting| {
             waiting.remove(id);

@@ -84,7 +84,7 @@ pub enum Action {
     Broadcast {
         /// A newer message with the same key replaces an older one that is still queued.
         key: String,
-        /// The message.
+        /// The encoded record to broadcast.
         payload: Bytes,
         /// Priority among other broadcasts.
         priority: Priority,
@@ -93,7 +93,7 @@ pub enum Action {
     Send {
         /// Name of the member.
         to: String,
-        /// The messages.
+        /// The encoded messages to send, in order.
         messages: Vec<Bytes>,
     },
     /// Exchange states with the member at this address.
@@ -276,7 +276,8 @@ impl ClusterMachine {
         *snapshot.hostname != *name && snapshot.members.get(name) == Some(&ExpiryPolicy::Membership)
     }
 
-    /// Advances time.
+    /// Runs the work that is due: state exchanges, record refreshes, expiries and confirmation
+    /// requests.
     pub fn tick(&mut self, own: Now) {
         self.name_conflicts
             .retain(|_, (until, _)| *until > own.monotonic);
@@ -339,7 +340,8 @@ impl ClusterMachine {
         self.apply_effects(now);
     }
 
-    /// Starts, renews or ends the hold of a service.
+    /// Starts, renews or ends a hold, which keeps traffic away from the service's new instances
+    /// during a deploy.
     pub(crate) fn apply_hold_command(
         &mut self,
         service: &str,
@@ -431,7 +433,8 @@ impl ClusterMachine {
     fn handle_event(&mut self, event: Event, now: Now) {
         match event {
             Event::Joined(member) => {
-                // Members that were there before this host are counted when the join is logged.
+                // Log members individually only after the first join. The log line of that join
+                // counts the members that were already there.
                 if self.replica.has_joined() {
                     info!(node = member.name, address = %member.addr, "member is up");
                     self.member_changed(&member);
@@ -576,8 +579,8 @@ impl ClusterMachine {
             let priority = Priority {
                 brief: brief.then(|| StatusUpdate::encode(&record)).flatten(),
                 source: record.hostname.clone(),
-                // A late removal costs requests, as clients are still routed to the instance. A
-                // late addition only leaves fewer instances to choose from.
+                // Removals are urgent: until one arrives, requests still go to the instance and
+                // fail. A late addition only leaves fewer instances to choose from.
                 urgent: !record.is_alive(),
             };
             self.actions.push(Action::Broadcast {
@@ -613,9 +616,9 @@ impl ClusterMachine {
             }
         }
         for (host, records) in unconfirmed {
-            // Sync with that host to get the records of its existing instances. For the others it
-            // writes new tombstones, as the peer that sent the records may have missed the first
-            // ones.
+            // Ask the records' own host whether these instances exist. The sync brings the records
+            // of those that do. For the others, that host writes new tombstones, since the peer
+            // that relayed the records may have missed the first ones.
             if self.is_agent(&host) && self.sync_scheduler.enqueue(&host, now.monotonic) {
                 self.send_records(&host, &records);
             }

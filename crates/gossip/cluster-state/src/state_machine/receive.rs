@@ -92,10 +92,11 @@ impl ClusterMachine {
                 return;
             }
         };
-        // Only after decoding: the state of another program, such as Serf, contains no records.
+        // Count the exchange as completed only now that the state has decoded: other software, such
+        // as Serf, sends a state without records.
         self.new_member_sync.exchange_completed();
         if join {
-            // The clocks have not been compared yet.
+            // A JSON state carries no clock, so request another exchange to compare clocks.
             self.sync_scheduler.request_sync(now.monotonic);
         }
         debug!(records = records.len(), join, "merging a peer's state");
@@ -200,8 +201,8 @@ impl ClusterMachine {
                 let better = self.replica.merge_exchanged(Some(from), records, now);
                 self.send_records(from, &better);
             }
-            // The confirmation goes to the sender, and other software would mistake it for a
-            // record.
+            // Ignore the request unless its sender is a known agent: other software would mistake
+            // the confirmation for a record.
             Message::Confirm { .. } if !self.is_agent(from) => {}
             Message::Confirm {
                 number,
@@ -256,7 +257,8 @@ impl ClusterMachine {
             .overloaded_hosts()
             .any(|(_, load)| load.is_full());
         if many_differ && !is_lasting {
-            // The peer may have missed many records, too.
+            // Request another exchange with a random member, since this peer may have missed many
+            // records too.
             self.sync_scheduler.request_sync(now.monotonic);
         }
         debug!(
@@ -270,8 +272,8 @@ impl ClusterMachine {
                 .expect_records(digest, head.clock, &differing);
         }
         if many_differ && join && ours.members.size() > SEED_SYNC_MEMBERS_MAX {
-            // All starting agents contact the same few seeds, and any other member can send
-            // the records.
+            // Do not request the records from the seed: all starting agents contact the same few
+            // seeds. The exchange with a random member fetches them instead.
             return;
         }
         let messages = anti_entropy::respond_to_digest(ours, &differing, self.own_clock);
@@ -288,8 +290,8 @@ impl ClusterMachine {
         mut records: Vec<Service>,
         now: Now,
     ) {
-        // A request for a version is about exactly one record. If that is unreadable, an empty list
-        // would be confirmed at once.
+        // Without `is_routed`, the request is about exactly one record. Drop the request if that
+        // record could not be decoded, since an empty list would be confirmed immediately.
         if is_routed.is_none() {
             if records.is_empty() {
                 return;

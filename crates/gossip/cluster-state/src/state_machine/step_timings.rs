@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-/// Counter of one kind of step.
+/// How often the catalog writer has run one kind of step, and for how long in total.
 #[derive(Debug, Default)]
 pub struct Timing {
     count: AtomicU64,
@@ -27,19 +27,20 @@ impl Timing {
     }
 }
 
-/// The timed steps. Each includes all its consequences except sending.
+/// Time spent by the catalog writer, per kind of input. Sending the resulting messages is counted
+/// separately, in `send`.
 #[derive(Debug, Default)]
 pub struct Timings {
-    /// Handling a peer's message.
+    /// Time spent handling peers' messages.
     pub message: Timing,
-    /// Merging a peer's state.
+    /// Time spent merging peers' states.
     pub merge: Timing,
-    /// Handling an update of a local instance that exists.
+    /// Time spent handling new or changed local instances.
     pub announce: Timing,
-    /// Handling the removal of a local instance.
+    /// Time spent handling removed or crashed local instances.
     pub withdraw: Timing,
-    /// Passing outgoing messages to gossip.
+    /// Time spent passing outgoing messages to gossip.
     pub send: Timing,
-    /// Expiring records and tombstones.
+    /// Time spent on timer ticks, which among other things expire records and tombstones.
     pub expire: Timing,
 }

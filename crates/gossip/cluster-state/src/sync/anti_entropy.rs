@@ -82,7 +82,8 @@ const HELLO_ROOT_FIELD: &str = ",\"Exchange\":\"";
 /// a stream message.
 const HOST_DIGESTS_MAX: usize = STREAM_USER_BYTES_MAX / 2 / HOST_DIGEST_BYTES;
 
-/// Bytes of records after which a message is complete; half of the maximum of a stream message.
+/// Size of the encoded records at which a new message is started: half the size limit of a stream
+/// message.
 const BATCH_BYTES: usize = 512 * 1024;
 /// Maximum size of a message without its records.
 const MESSAGE_OVERHEAD_BYTES: usize = 1024;
@@ -126,7 +127,7 @@ pub struct FeedPosition {
 /// A message between two agents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// Hashes of everything that the sender knows.
+    /// Opens a state exchange, with one hash of the sender's records and one of its member table.
     Root {
         /// Hash of all live records.
         records: u64,
@@ -138,14 +139,14 @@ pub enum Message {
         /// Comparison with the responder's member table.
         members: MemberTableComparison,
     },
-    /// The responder has other records.
+    /// The responder's records differ from the requester's.
     Digest {
         /// Comparison with the responder's member table.
         members: MemberTableComparison,
         /// Hashes of the responder's buckets.
         digest: Box<Digest>,
     },
-    /// Records of the differing buckets.
+    /// The sender's live records in the digest buckets that differ.
     Offer {
         /// The buckets that this message covers.
         buckets: Buckets,
@@ -162,7 +163,8 @@ pub enum Message {
     /// Requests the records of these hosts, identified by their name hashes in the per-host
     /// digests.
     Want(Vec<u64>),
-    /// Asks the receiver to confirm once its routes follow these records; see [`crate::route_ack`].
+    /// Asks the receiver to confirm once its routes reflect these records; see
+    /// [`crate::route_ack`].
     Confirm {
         /// Request ID, chosen by the sender.
         number: u64,
@@ -172,7 +174,7 @@ pub enum Message {
         /// The records, as JSON.
         records: Bytes,
     },
-    /// Confirms that the sender's data plane follows the records.
+    /// Confirms that the sender's proxy has applied routes that reflect the records.
     Confirmed {
         /// ID of the request.
         number: u64,
@@ -184,12 +186,12 @@ pub enum Message {
     },
     /// Request of a detached host for changes; see [`crate::detached::change_feed`].
     Follow {
-        /// The state that the sender has.
+        /// The sender's current position in the receiver's change feed.
         position: FeedPosition,
         /// The sender's host key as written in metadata, which lets gossip reject an expelled host.
         host_key: Bytes,
     },
-    /// Changes for a detached host.
+    /// Reply to a `Follow` request, with the catalog changes since the follower's position.
     News {
         /// The feed position after applying these changes.
         position: FeedPosition,
@@ -198,7 +200,7 @@ pub enum Message {
         /// The records, as JSON.
         records: Bytes,
     },
-    /// Result of the connection test.
+    /// Reply to a `Reach` request, with the result of the connection test.
     Reached {
         /// The report, as JSON.
         report: Bytes,
@@ -659,7 +661,7 @@ pub fn encode_record_batches<'a>(
     answers
 }
 
-/// Returns a [`Message::Confirm`].
+/// Builds the [`Message::Confirm`] that asks a peer to confirm these records.
 pub fn confirm_request(number: u64, is_routed: Option<bool>, records: &[Arc<Service>]) -> Message {
     let mut batch = RecordBatch::default();
     for record in records {

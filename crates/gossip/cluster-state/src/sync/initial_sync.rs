@@ -16,11 +16,11 @@ const BUCKETS_PER_TOLERATED_DIFFERENCE: usize = 64;
 /// If more buckets than this differ, they are not searched for records that have changed meanwhile.
 const COMPARED_BUCKETS_MAX: usize = 64;
 
-/// The state of the first join.
+/// Tracks whether the cluster's records have arrived after the first join.
 #[derive(Debug, Default)]
 pub struct InitialSync {
     expected: Option<ExpectedRecords>,
-    /// Set once the join was tried.
+    /// When to stop waiting for the cluster's records; set once the join was attempted.
     deadline: Option<Instant>,
 }
 
@@ -60,8 +60,8 @@ impl InitialSync {
         self.deadline
     }
 
-    /// Whether the join is complete if this host holds the records of `ours`. The records in
-    /// `changed` are newer here than elsewhere.
+    /// Whether the catalog `ours` has the expected records, or the wait has timed out. The buckets
+    /// of `changed`, the records that this host has written since it started, are ignored.
     pub fn is_complete<'a>(
         &self,
         ours: &Snapshot,
@@ -81,7 +81,8 @@ impl InitialSync {
         if missing.len() <= expected.tolerated || missing.len() > COMPARED_BUCKETS_MAX {
             return missing.len() <= expected.tolerated;
         }
-        // Records that have changed since the digest never arrive in their old version.
+        // Ignore buckets with a record that is newer than the expected digest: they will never
+        // match it.
         let differing = missing.clone();
         let newer = ours.records_in_buckets(&differing);
         for record in newer.filter(|record| record.updated > expected.taken_at) {

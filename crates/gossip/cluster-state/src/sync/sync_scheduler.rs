@@ -24,7 +24,7 @@ const SYNC_ATTEMPTS_MAX: u8 = 5;
 /// Maximum members in the queue.
 const QUEUED_MEMBERS_MAX: usize = 64;
 
-/// Queue of members for state exchanges.
+/// Schedules and rate-limits extra state exchanges, with specific or random members.
 #[derive(Debug, Default)]
 pub struct SyncScheduler {
     /// Queued members, each with the earliest time to ask it: a recently asked member is unlikely
@@ -32,7 +32,7 @@ pub struct SyncScheduler {
     queue: BTreeMap<String, Instant>,
     /// Hosts to queue as soon as they are members.
     awaiting_join: BTreeSet<String>,
-    /// Members asked by name recently, and the time.
+    /// When each recently queued member was last asked, by name.
     recently_asked: BTreeMap<String, Instant>,
     /// Remaining attempts with random members.
     attempts_left: u8,

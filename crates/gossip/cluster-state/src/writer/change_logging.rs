@@ -11,7 +11,8 @@ use tracing::info;
 /// Maximum changes with their own line in one window. The others are counted in one line at its
 /// end.
 const LOGGED_PER_WINDOW_MAX: usize = 20;
-/// Length of a window. It starts with the first change after the previous window.
+/// Length of a rate-limit window, which starts with the first change after the previous window has
+/// ended.
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of instances that are remembered as not ready.
 const UNREADY_INSTANCES_MAX: usize = 4096;
@@ -28,8 +29,8 @@ pub(crate) struct ChangeLog {
 }
 
 impl ChangeLog {
-    /// Logs these changes, and the count of a window that has ended. Must also be called without
-    /// changes.
+    /// Logs these changes. If a rate-limit window has ended, also logs how many changes it
+    /// suppressed, so call this at the deadline even if there are no changes.
     pub(crate) fn log_changes(&mut self, changes: &[Change], now: Instant) {
         for line in self.select_log_lines(changes, now) {
             match line {
@@ -102,7 +103,8 @@ impl ChangeLog {
                 });
             }
         }
-        // A new instance gets its line with the first result of its check.
+        // Skip the status `Unknown`: a new instance is logged once its first health check has a
+        // result.
         for change in changes
             .iter()
             .filter(|change| change.service.status != Status::Unknown)

@@ -20,7 +20,7 @@ const CLAIMS_FILE: StateFile = StateFile {
     version: 1,
     // About a hundred bytes for each claim.
     bytes_max: 16 << 20,
-    // An old copy could make the owner of a port wait.
+    // A stale file could make the service that owns a port wait for it.
     kind: RetentionPolicy::MustBeFresh,
     loss_effect: "only the cluster remembers which services own their ports",
 };
@@ -29,7 +29,7 @@ const CLAIMS_FILE: StateFile = StateFile {
 /// however many claims there are. A host with a hundred claims waits 10 ms.
 const WRITE_DELAY_PER_CLAIM: Duration = Duration::from_micros(100);
 
-/// The claim states to store.
+/// The state of each of this host's ServicePort claims, as stored for the next agent.
 pub type StoredClaims = BTreeMap<PortClaim, LocalClaimState>;
 
 #[derive(Serialize, Deserialize)]

@@ -120,7 +120,7 @@ pub struct RoutingRequest {
     pub applied_tx: oneshot::Sender<AckResult>,
 }
 
-/// Inputs of the writer.
+/// One event or request for the catalog writer to handle.
 #[derive(Debug)]
 enum Input {
     Local(LocalUpdate),
@@ -134,12 +134,12 @@ enum Input {
     Tick,
 }
 
-/// Channels of the writer's inputs.
+/// The channels from which the catalog writer receives events and requests.
 #[derive(Debug)]
 pub struct Inputs {
     /// Updates of this host's own instances.
     pub local_rx: mpsc::Receiver<LocalUpdate>,
-    /// Events of members and records in the cluster.
+    /// Gossip events: membership changes, messages and peers' states.
     pub gossip_rx: mpsc::Receiver<memberlist::Event>,
     /// Requests to drain or undrain an instance of this host.
     pub drain_rx: mpsc::Receiver<DrainRequest>,
@@ -157,12 +157,13 @@ pub struct Inputs {
     pub host_rx: watch::Receiver<LocalHost>,
 }
 
-/// Channels for the writer's outputs.
+/// The channels on which the catalog writer publishes views, changes and state to store.
 #[derive(Debug)]
 pub struct Outputs {
     /// The catalog with its routes, for all readers.
     pub view_tx: watch::Sender<Arc<View>>,
-    /// Each change, after the view that contains it.
+    /// Journal of instance changes. Each is added after the view that contains it has been
+    /// published.
     pub changes: SharedJournal<Change>,
     /// Members that have joined or are gone.
     pub members: SharedJournal<MemberChange>,
@@ -466,7 +467,8 @@ impl CatalogWriter {
             joined: replica.has_joined() && !self.core.awaits_peers(),
             undecided: !self.gate.is_open && replica.has_unknown_status(),
         };
-        // Read before the gate may open: instances found at the start are not logged as changes.
+        // Read this before `update` can open the readiness gate, so that the instances found at
+        // startup are not logged as changes.
         let is_started = self.gate.is_open;
         let awaited = self.gate.update(&progress, Instant::now());
         let is_routing = self.gate.is_open;
@@ -496,7 +498,8 @@ impl CatalogWriter {
         if is_started {
             self.log.log_changes(&self.unpublished, Instant::now());
         }
-        // Changes follow the view, so that a reader of a change finds it in the view.
+        // Publish the changes after the view, so that a subscriber who receives a change finds it
+        // in the current view.
         for change in self.unpublished.drain(..) {
             (self.outputs.changes).send_modify(|journal| journal.push(change));
         }
@@ -505,7 +508,7 @@ impl CatalogWriter {
             let _ = reply_tx.send(self.outputs.stored_drains_tx.borrow().clone());
         }
         for reply_tx in self.hold_txs.drain(..) {
-            // The hold of a client that has disconnected expires.
+            // If the client has disconnected, its hold simply expires.
             let _ = reply_tx.send(Ok(()));
         }
     }
