@@ -16,16 +16,18 @@ use crate::{
 pub struct MemberService {
     /// The service's name.
     pub name: String,
-    /// The service's service ports, and its named ports in a project.
+    /// The service's ports: its ServicePorts, and those reached by service name within a Compose
+    /// project.
     pub ports: Vec<MemberPort>,
 }
 
 /// A port of a [`MemberService`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberPort {
-    /// Protocol and number.
+    /// The port's protocol and number.
     pub key: PortKey,
-    /// Whether this is a named port in a project rather than a service port.
+    /// Whether the port is reached by service name within a Compose project, rather than as a
+    /// ServicePort.
     pub is_named: bool,
     /// Whether the port is currently routed to an instance of this service.
     pub is_routed: bool,

@@ -38,7 +38,8 @@ pub(crate) struct Update {
     /// The dead hosts that may still return within the grace period.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) silent: Option<Vec<SilentEntry>>,
-    /// New and changed records in the form of gossip, as the member's readers see them.
+    /// New and changed service records from the member's catalog, in the JSON format that gossip
+    /// uses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) records: Vec<Box<RawValue>>,
     /// Host and ID of the records that are gone.
@@ -65,7 +66,7 @@ pub(crate) struct Welcome {
     pub(crate) cluster_name: String,
 }
 
-/// A member of gossip.
+/// A cluster member, as described to a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberEntry {
     pub(crate) name: String,
@@ -74,7 +75,8 @@ pub(crate) struct MemberEntry {
     pub(crate) meta: String,
 }
 
-/// A [`catalog::SilentHost`].
+/// A dead host that may still return within its grace period; the wire form of
+/// [`catalog::SilentHost`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SilentEntry {
     pub(crate) name: String,
@@ -88,7 +90,8 @@ pub(crate) struct SilentEntry {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct GuestReport {
-    /// The guest's calls since the last message with this key, and its open connections.
+    /// The guest's calls since it last reported any, and its open connections; `None` in a plain
+    /// heartbeat.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) calls: Option<Vec<GuestCalls>>,
 }

@@ -26,7 +26,7 @@ pub(crate) struct ClusterMirror {
     pub(crate) homes: Arc<Homes>,
     dead: Vec<DepartedHost>,
     silent: Vec<SilentEntry>,
-    /// By host and ID.
+    /// The service records that the guest may see, by host name and instance ID.
     records: BTreeMap<(String, String), Arc<Service>>,
 }
 
@@ -122,7 +122,8 @@ impl ClusterMirror {
         now: Instant,
     ) -> Snapshot {
         let name = &self.welcome.name;
-        // The instances of a host with the guest's name would count as local ones.
+        // If a host has the same name as the guest, use a different name here. Otherwise that
+        // host's instances would count as local.
         let own_name = match self.has_instance_on(name) {
             true => format!("{name} (guest)"),
             false => name.clone(),

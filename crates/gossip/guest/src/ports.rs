@@ -212,7 +212,7 @@ pub(crate) fn ports_by_service(snapshot: &Snapshot) -> PortsByService<'_> {
     offers
 }
 
-/// The ports of a guest, and the routes of its proxy.
+/// A guest's assignment of local ports to services, with the resulting routes for its proxy.
 #[derive(Debug)]
 pub(crate) struct LocalPorts<'a> {
     /// The cluster's routes, by service port.
@@ -253,7 +253,8 @@ impl<'a> LocalPorts<'a> {
             local.add_forward(forward, only, offers);
         }
         if forwards.is_empty() {
-            // Several services may claim a service port.
+            // Several services may claim one ServicePort, so first reserve each local port for the
+            // service that the cluster routes it to.
             for protocol in [Protocol::Tcp, Protocol::Udp] {
                 let owners = offered.for_protocol(protocol).iter();
                 local.holders.extend(owners.map(|(port, route)| {
@@ -351,7 +352,8 @@ impl<'a> LocalPorts<'a> {
                 Some(route) if !route.is_vacant() => PortState::Served,
                 _ => PortState::Down,
             };
-            // As on a member, a port in mode tcp refuses its clients while it has no instance.
+            // Drop a `tcp` route without instances, so that the port refuses connections, as it
+            // does on a member.
             let route = route.filter(|route| !route.is_vacant() || route.mode != ProxyMode::Tcp);
             self.claim_local_port((key.0, local_port), &mut port, route);
         }

@@ -26,10 +26,10 @@ const CONNECT_STEP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time between two rounds of connection attempts. Rounds overlap, because a SYN sent before the
 /// network came back is not retransmitted soon enough.
 const CONNECT_ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of addresses tried per round, and the head start of each over the next.
+/// Number of addresses tried in each round. Their attempts start [`ATTEMPT_STAGGER`] apart.
 const ATTEMPTS_PER_ROUND: usize = 4;
 const ATTEMPT_STAGGER: Duration = Duration::from_millis(100);
-/// Maximum number of hosts that are tested at a time, and the time until a failed test is repeated.
+/// Maximum number of hosts that are probed for a direct connection at a time.
 const CONCURRENT_PROBES_MAX: usize = 16;
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
@@ -156,8 +156,9 @@ impl MemberSearch {
             let is_unknown = |error: &ConnectError| {
                 matches!(error, ConnectError::Refused(Rejection::UnknownGuest))
             };
-            // Only before the first connection: later, these addresses may belong to unrelated
-            // hosts in another network.
+            // Give up if no seed knows this guest, but only before the first connection. Later, the
+            // machine may be in another network, where the seeds' addresses belong to unrelated
+            // hosts.
             if mirror.is_none() && errors.values().all(is_unknown) {
                 return Err(Rejection::Forgotten);
             }
@@ -165,7 +166,8 @@ impl MemberSearch {
         }
     }
 
-    /// Returns the addresses to try besides the last one.
+    /// Returns the addresses of the seeds and known members, except the one that responded most
+    /// recently.
     fn candidate_addresses(&self, mirror: Option<&ClusterMirror>) -> VecDeque<Address> {
         let members = mirror
             .into_iter()
@@ -177,7 +179,8 @@ impl MemberSearch {
             .collect()
     }
 
-    /// Returns the addresses of the next round: the last one, and the others in turn.
+    /// Returns the addresses to try in the next round: the one that responded most recently, plus
+    /// the next few `candidates` in round-robin order.
     fn next_round_addresses(&self, candidates: &mut VecDeque<Address>) -> Vec<Address> {
         let mut round = Vec::from_iter(self.last.clone());
         let count = candidates.len().min(ATTEMPTS_PER_ROUND - round.len());

@@ -47,12 +47,12 @@ pub struct GuestServer {
     pub views_rx: watch::Receiver<Arc<View>>,
     /// Whether this host's catalog is current.
     pub is_current_rx: watch::Receiver<bool>,
-    /// Receives the calls of the guests.
+    /// Records the call counts that guests report.
     pub traffic: HostTraffic,
 }
 
 impl GuestServer {
-    /// Serves guests until the keys stop accepting connections.
+    /// Serves each guest that arrives on `guests_rx`, until that channel is closed.
     pub async fn run(self, mut guests_rx: mpsc::Receiver<IncomingGuest>) {
         let connections_max = CONNECTIONS_MAX
             .min(sys::process::descriptors::open_files_limit() / FILE_DESCRIPTOR_DIVISOR);

@@ -63,7 +63,7 @@ pub struct GuestOutputs {
 }
 
 impl GuestOutputs {
-    /// Creates the outputs of a guest that keeps this many changes.
+    /// Creates the channels, with a journal that keeps up to `changes_max` instance changes.
     pub fn new(changes_max: usize) -> Self {
         let no_view = || watch::Sender::new(Arc::new(View::empty("", "")));
         Self {
@@ -89,7 +89,8 @@ impl GuestOutputs {
 /// could be opened.
 pub(crate) type IntendedStatus = Option<(u64, GuestStatus)>;
 
-/// Derives the outputs from the state of a guest.
+/// Derives a guest's routes, views and status from the cluster state that it has received, and
+/// publishes them.
 #[derive(Debug)]
 pub struct GuestPublisher {
     outputs: GuestOutputs,
@@ -100,7 +101,7 @@ pub struct GuestPublisher {
 }
 
 impl GuestPublisher {
-    /// Address of the local ports.
+    /// IP address on which the guest's local ports listen.
     pub const BIND_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
     /// Secondary address of the local ports, which most clients try first for `localhost`.
     pub const SECONDARY_BIND_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);

@@ -33,13 +33,13 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Keeps a guest's state up to date by following one member at a time.
 #[derive(Debug)]
 pub struct Subscriber {
-    /// Finds members.
+    /// Finds a member to connect to.
     pub search: MemberSearch,
-    /// Receives the state.
+    /// Publishes routes and views from the state that the member sends.
     pub serving: GuestPublisher,
     /// The tunnels of the guest's proxy.
     pub paths: GuestTunnels,
-    /// The calls of the guest's clients.
+    /// Traffic stats of the guest's local clients.
     pub traffic: HostTraffic,
     /// Traffic reports produced by `traffic`, to send to the member.
     pub calls_rx: mpsc::Receiver<Vec<GuestCalls>>,
@@ -71,7 +71,7 @@ struct ReportState {
     sent: Instant,
     /// Whether the member has sent a message since that report.
     is_answered: bool,
-    /// The open connections that the member knows of.
+    /// The counts of open connections per service, as last reported to the member.
     open: Vec<GuestCalls>,
 }
 
