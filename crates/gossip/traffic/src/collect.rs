@@ -15,8 +15,8 @@ use sys::task::run_blocking_work;
 use crate::{HostTraffic, TrafficQuery, TrafficSummary, report::HostReport};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum time between two summaries: overall, and per host. A query takes less than 0.5 ms of CPU
-/// time.
+/// Minimum time between two traffic summaries. In a large cluster, [`REFRESH_INTERVAL_PER_HOST`]
+/// times the number of peers applies instead. A query takes less than 0.5 ms of CPU time.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const REFRESH_INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
 /// Maximum average rate of response data, before compression. The summary sent to the web page is
@@ -25,7 +25,7 @@ const BYTES_PER_SECOND_MAX: f64 = 50_000.0;
 /// Bytes on the wire for one query, excluding its response.
 const QUERY_WIRE_BYTES: usize = 1000;
 
-/// Members with their responses.
+/// Each queried member, with its undecoded traffic report or the error.
 pub(crate) type PeerResponses = Vec<(Member, Result<Box<RawValue>, JoinError>)>;
 
 /// A traffic query to another agent. Its JSON key selects the [`QueryTopic`].
@@ -40,10 +40,10 @@ impl peer_query::PeerQuery for PeerTrafficQuery {
     type Response = Box<RawValue>;
 }
 
-/// Reader of the calls of all hosts.
+/// Collects the traffic stats of all hosts.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterTraffic {
-    /// Calls of this host.
+    /// This host's own traffic stats.
     pub own: HostTraffic,
     /// Gossip handle, used to query peers; `None` to read only this host's calls.
     pub gossip: Option<Handle>,

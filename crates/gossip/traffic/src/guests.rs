@@ -73,7 +73,8 @@ impl GuestReports {
     }
 }
 
-/// Receiver of the reports of one guest. Its connections count as closed when this is dropped.
+/// Records the traffic reports of one connected guest. When this is dropped, the guest's
+/// connections no longer count as open.
 #[derive(Debug)]
 pub struct GuestTraffic {
     reports: Arc<Mutex<GuestReports>>,

@@ -15,7 +15,8 @@ const HISTORY_BYTES_MAX: usize = 16 << 20;
 /// those stats, so that they can keep their callers.
 const INSTANCE_STATS_BYTES_MAX: usize = HISTORY_BYTES_MAX / 2;
 const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
-/// Pairs of minimum age and slice length. This gives about 70 slices in all.
+/// How long time slices become as they age, as (minimum age, target length). This gives about 70
+/// slices in all.
 const SLICE_LENGTHS_BY_AGE: [(Duration, Duration); 3] = [
     (Duration::from_secs(600), Duration::from_secs(300)),
     (Duration::from_secs(60), CURVE_STEP),
@@ -55,7 +56,7 @@ pub(crate) struct Sample {
 
 impl TimeSlice {
     fn new(length: Duration, calls: &TrafficTable) -> Self {
-        // A clone has no spare capacity.
+        // Clone the table to shed its spare `Vec` capacity.
         let calls = Arc::new(calls.clone());
         Self {
             length,
@@ -123,8 +124,8 @@ impl TrafficHistory {
         self.slices.drain(..self.slices.len() - count);
     }
 
-    /// Returns the calls of the slices that lie mostly in the window, and of the newest one in any
-    /// case.
+    /// Builds this host's report for a query. It sums the time slices that lie mostly within the
+    /// query's window, and always includes the newest slice.
     pub(crate) fn report(&self, question: &TrafficQuery) -> HostReport {
         let window = Duration::from_secs(question.window_seconds);
         let service = question.service.as_ref();

@@ -30,8 +30,8 @@ use crate::{
     totals::{ServiceTotals, Totals},
 };
 
-/// Bounds on the interval between two unrequested samples. Within them, the interval is chosen so
-/// that sampling takes 1 % of the time.
+/// Minimum interval between two periodic samples. Between this and [`SAMPLE_INTERVAL_MAX`], the
+/// interval is chosen so that sampling takes 1 % of the time.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const SAMPLE_INTERVAL_FACTOR: u32 = 100;
@@ -59,13 +59,14 @@ pub struct HostTraffic {
 /// The task that samples the data planes' traffic.
 #[derive(Debug)]
 pub struct Recorder {
-    /// The newest routes.
+    /// The published view, which contains the catalog and the routes.
     pub views_rx: watch::Receiver<Arc<View>>,
-    /// The containers of this host.
+    /// Discovery's view of this host's containers, used to identify callers.
     pub sources_rx: watch::Receiver<Sources>,
-    /// The data planes.
+    /// Handle for reading the call counters of this host's data planes.
     pub planes: Reports,
-    /// On a guest: receives a report for each sample. Reports are dropped if the channel is full.
+    /// On a guest: the channel that takes each sample's call counts, to be sent to the member.
+    /// Reports are dropped if the channel is full.
     pub member_tx: Option<mpsc::Sender<Vec<GuestCalls>>>,
 }
 

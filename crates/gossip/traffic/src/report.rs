@@ -9,7 +9,7 @@ use crate::table::ServiceRow;
 /// The time windows that a summary can cover, as name and seconds. There are only a few, so that
 /// all readers can share summaries.
 pub const SUMMARY_WINDOWS: [(&str, u64); 4] = [("10s", 10), ("1m", 60), ("10m", 600), ("1h", 3600)];
-/// Length and number of the steps in a rate curve.
+/// Time between two points of a service's call rate curve, which has [`CURVE_STEPS`] points.
 pub(crate) const CURVE_STEP: Duration = Duration::from_secs(20);
 pub(crate) const CURVE_STEPS: usize = 30;
 
@@ -37,7 +37,7 @@ impl TrafficQuery {
     }
 }
 
-/// Calls of one host's clients.
+/// One host's response to a [`TrafficQuery`]: the calls that its clients have made.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct HostReport {

@@ -19,7 +19,7 @@ pub(crate) struct ServiceRow {
     pub(crate) name: String,
     pub(crate) unit: Unit,
     pub(crate) latency: Histogram,
-    /// Sorted by kind and name.
+    /// Call counts per caller, sorted by the caller's kind and name.
     pub(crate) callers: Vec<CallerRow>,
     /// Call rates over the last ten minutes; only set in responses.
     pub(crate) curve: Vec<f32>,
@@ -32,7 +32,7 @@ pub(crate) struct ServiceRow {
     /// Requests that are overdue now. `latency` includes their time so far.
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) waiting: u64,
-    /// Sorted by host, ID and version.
+    /// Call counts per instance, sorted by host, ID and version.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) instances: Vec<InstanceRow>,
 }

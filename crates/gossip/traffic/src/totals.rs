@@ -8,7 +8,7 @@ use routes::Routes;
 /// Maximum number of services for which totals are kept.
 const SERVICES_MAX: usize = 10_000;
 
-/// Counts of one service.
+/// Calls to one service from this host since the agent started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ServiceTotals {
     /// Number of calls.
@@ -17,7 +17,8 @@ pub struct ServiceTotals {
     pub errors: u64,
 }
 
-/// Counts by the names of the services that have a port, open or closed.
+/// Call and error totals by service name, for the services that are routed or appear in the latest
+/// sample.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Totals(pub(crate) BTreeMap<String, ServiceTotals>);
 
