@@ -19,10 +19,10 @@ const QUERIED_HOSTS_MAX: usize = 256;
 /// Timeout for a peer's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Request for events.
+/// A request for an agent's recorded events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryQuery {
-    /// Only events of this service, and of hosts.
+    /// If set, instance events are limited to this service. Host events are always included.
     pub service: Option<String>,
     /// Only events since this time, in seconds since 1970.
     pub since: u64,
@@ -39,7 +39,7 @@ impl HistoryQuery {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerHistoryQuery {
-    /// Request for events.
+    /// A request for an agent's recorded events.
     History(HistoryQuery),
     /// Request for the details of the last failed check of an instance on the queried host.
     Failure { host: String, id: String },

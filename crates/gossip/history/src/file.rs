@@ -37,8 +37,9 @@ pub(super) struct FilePosition {
     lines: usize,
 }
 
-/// Appends the events after the cursor, or rewrites the file. There is no cursor at the start and
-/// after an error: the end of the file may be incomplete, so nothing can be appended. Blocks.
+/// Appends the events recorded since `written`, or rewrites the whole file, and returns the new
+/// position. `written` is `None` at startup and after an error; the file is then rewritten, since
+/// its last line may be incomplete. Blocks.
 pub(super) fn write(
     directory: &StateDirectory,
     history: &History,

@@ -21,10 +21,10 @@ use crate::{Event, History, HostState, file};
 /// Delay before a write, to collect events.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 
-/// Inputs of the recorder.
+/// The task that records instance and member changes in the history, and writes them to disk.
 #[derive(Debug)]
 pub struct Recorder {
-    /// The catalog, to find what has changed while no agent ran.
+    /// The published view, whose catalog shows what changed while this agent was not running.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// Changes of instances.
     pub changes: Cursor<Change>,
