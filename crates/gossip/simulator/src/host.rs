@@ -22,7 +22,7 @@ use cluster_state::{
 use health::LocalUpdate;
 use sys::backoff::Backoff;
 
-/// Update for an instance whose check has a result.
+/// Builds the update that reports an instance as present and health-checked.
 fn instance_present_update(service: Service) -> LocalUpdate {
     LocalUpdate::Present {
         service,
@@ -223,7 +223,8 @@ impl SimulatedHost {
                     requests.extend(member.map(|member| exchange(member.addr, false)));
                 }
                 Action::CatchUp(None) => node.exchange_with_random_member(),
-                // The simulation gives no drain commands, and follows members by itself.
+                // Not needed here: the simulation never drains instances, and reads the member
+                // lists directly.
                 Action::StoreDrains(_) | Action::Applied { .. } | Action::MemberChanged(_) => {}
                 Action::Changed(change) => {
                     let at = now.saturating_duration_since(self.clock.start);

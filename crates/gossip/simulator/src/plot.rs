@@ -17,10 +17,10 @@ use super::{
 
 const SVG_WIDTH: f64 = 900.0;
 const SVG_HEIGHT: f64 = 700.0;
-/// Left and right edge of both panels.
+/// X coordinate of the left edge of both panels.
 const PANEL_LEFT_X: f64 = 84.0;
 const PANEL_RIGHT_X: f64 = 860.0;
-/// Top edge of each panel.
+/// Y coordinate of the top edge of the panel that shows how changes spread.
 const SPREAD_PANEL_TOP_Y: f64 = 110.0;
 const TRAFFIC_PANEL_TOP_Y: f64 = 420.0;
 const PANEL_HEIGHT: f64 = 230.0;

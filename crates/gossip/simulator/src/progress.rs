@@ -16,7 +16,8 @@ const LINE_END_ESCAPE: &str = "\x1b[K\x1b[?7h";
 
 /// Prints the progress of a run.
 pub(super) struct Progress<W> {
-    /// `None` after a write error, which ends the progress output but not the run.
+    /// Where progress is printed; `None` after a write error, which ends the output but not the
+    /// run.
     out: Option<W>,
     is_terminal: bool,
     /// Expected virtual time of the whole run.

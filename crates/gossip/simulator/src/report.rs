@@ -132,19 +132,19 @@ impl Spread {
 /// Quantiles by nearest rank, in the unit of the field that contains them.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Quantiles {
-    /// Half of the values are at most this.
+    /// The median.
     pub p50: f64,
-    /// 90 % are at most this.
+    /// The 90th percentile.
     pub p90: f64,
-    /// 99 % are at most this.
+    /// The 99th percentile.
     pub p99: f64,
-    /// 99.9 % are at most this.
+    /// The 99.9th percentile.
     pub p99_9: f64,
     /// The maximum, exact.
     pub max: f64,
 }
 
-/// The slowest change.
+/// Arrival times of the change that took longest to reach half of the hosts.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct SlowestChange {
     /// The change's number, counting from 0.
@@ -157,7 +157,7 @@ pub struct SlowestChange {
     pub missing: u64,
 }
 
-/// A point of a rising curve.
+/// A point of the curve that shows how many hosts have received a change over time.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct CurvePoint {
     /// Milliseconds since the change.
@@ -180,7 +180,7 @@ pub struct TrafficSample {
 pub struct Load {
     /// Mean over hosts.
     pub mean: f64,
-    /// 99 % of hosts have at most this.
+    /// The 99th percentile of the hosts' loads.
     pub p99: f64,
     /// Load of the host with the highest load.
     pub max: f64,
@@ -232,8 +232,10 @@ pub struct Totals {
     pub peak_memory_mib: Option<f64>,
     /// Number of times that a host declared a running host dead.
     pub false_deaths: u64,
-    /// Pairs of a running service and a host that did not list it at the end.
+    /// Number of (instance, host) pairs at the end of the run in which the instance runs, but the
+    /// host does not list it or lists a wrong status.
     pub lost_services: u64,
-    /// Pairs of a service that is gone and a host that still listed it as alive at the end.
+    /// Number of (instance, host) pairs at the end of the run in which the host still lists an
+    /// instance that no longer runs.
     pub zombies: u64,
 }

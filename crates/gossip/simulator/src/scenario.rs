@@ -22,7 +22,8 @@ const CHURN_INSTANCES: usize = 100;
 const DEPLOYMENT_INSTANCES_MAX: usize = 100;
 /// Timeout for changes that are still spreading at the end.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval and duration of the partitions in the network profile `partition`.
+/// How often the network profile `partition` splits the cluster, each time for
+/// [`PARTITION_DURATION`].
 const PARTITION_INTERVAL: Duration = Duration::from_secs(20);
 const PARTITION_DURATION: Duration = Duration::from_secs(5);
 

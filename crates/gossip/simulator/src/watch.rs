@@ -18,7 +18,7 @@ struct PendingChange {
     missing: usize,
 }
 
-/// The watched changes.
+/// Tracks which hosts each measured change has yet to reach, and records the arrival times.
 #[derive(Debug)]
 pub(super) struct SpreadWatch {
     /// Changes still spreading, by host name and instance ID.
