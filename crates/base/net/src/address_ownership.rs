@@ -70,7 +70,8 @@ pub fn has_lost_address(residence: AddressOwnership) -> bool {
     residence != AddressOwnership::Unknown && verify_ownership(Some(residence), socket).is_err()
 }
 
-/// Returns the interface with this index, if there is one.
+/// Returns the interface with this index as a port of `bridge`; `None` if no such interface exists.
+/// Does not check that it is attached to that bridge.
 #[cfg(target_os = "linux")]
 pub(crate) fn bridge_port_by_index(
     index: u32,
@@ -88,7 +89,7 @@ fn bridge_port_by_index(_: u32, _: u32, _: impl AsFd) -> Option<BridgePort> {
 
 fn is_running(process: u32) -> bool {
     let process = i32::try_from(process).ok().and_then(Pid::from_raw);
-    // Only ESRCH means that the process is gone; that of another user yields EPERM.
+    // Only ESRCH means that the process is gone; another user's process yields EPERM.
     process.is_some_and(|process| test_kill_process(process) != Err(Errno::SRCH))
 }
 

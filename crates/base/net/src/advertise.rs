@@ -15,18 +15,18 @@ use std::{fmt, net::IpAddr};
 
 use super::interfaces::{Interface, Reachability, reachability};
 
-/// The rule that chose an address.
+/// The rule by which the advertised address was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SelectionRule {
-    /// `SIDECAR_ADVERTISE_IP`.
+    /// The address was set explicitly, with `SIDECAR_ADVERTISE_IP`.
     Configured,
-    /// `SIDECAR_GOSSIP_BIND_IP`.
+    /// Gossip is bound to the address (`SIDECAR_GOSSIP_BIND_IP`).
     Bound,
     /// One of `SIDECAR_SEEDS` is an address of this host.
     Seed,
-    /// The route to one of `SIDECAR_SEEDS`.
+    /// The address is the source address of the route to one of `SIDECAR_SEEDS`.
     Route,
-    /// The first suitable interface.
+    /// The address belongs to the first suitable network interface.
     Interface,
     /// No address is suitable, so the loopback address is used until one appears.
     Nothing,
@@ -45,12 +45,12 @@ impl fmt::Display for SelectionRule {
     }
 }
 
-/// An advertised address.
+/// The address at which other hosts reach this one, and how it was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdvertisedAddress {
     /// The address.
     pub ip: IpAddr,
-    /// The rule that chose it.
+    /// The rule that chose the address.
     pub rule: SelectionRule,
 }
 
@@ -59,7 +59,7 @@ pub struct AdvertisedAddress {
 pub struct SeedRoute {
     /// The address of the seed.
     pub seed: IpAddr,
-    /// The source address; `None` without a route.
+    /// The source address of packets to the seed; `None` if there is no route to it.
     pub source: Option<IpAddr>,
 }
 
@@ -95,8 +95,8 @@ pub fn choose(
         })
 }
 
-/// Returns the equally ranked addresses from which [`choose`] takes the first when no seed is
-/// known. Only the operator knows which of their networks connects the hosts.
+/// Returns the best-ranked interface addresses. Without seeds, [`choose`] takes the first of them,
+/// although only the operator knows which one is on the network that connects the hosts.
 pub fn best_candidates(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {
     best_interface_addresses(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
 }

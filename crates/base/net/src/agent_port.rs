@@ -10,9 +10,9 @@ use problem::Problem;
 
 use super::port_owner::{self, PortOwner};
 
-/// The only port that most resolvers can use.
+/// The standard DNS port. Most resolvers cannot be configured to use another.
 const DNS_PORT: u16 = 53;
-/// Number of following ports among which a free one is suggested.
+/// How many ports above an occupied one are searched for a free port to suggest.
 const FREE_PORT_SEARCH_RANGE: u16 = 20;
 
 /// One of the ports on which the agent itself listens.
@@ -25,8 +25,8 @@ pub enum AgentPort {
 }
 
 impl AgentPort {
-    /// Returns the problem's `part`, the port's display name, and the environment variables that
-    /// set its number and its address.
+    /// Returns four strings for error messages: the component name for [`Problem`], the port's
+    /// display name, and the environment variables that set its number and its address.
     pub fn labels_and_env_vars(self) -> [&'static str; 4] {
         match self {
             Self::Gossip => [
@@ -41,8 +41,8 @@ impl AgentPort {
         }
     }
 
-    /// Explains the system's `error` at opening `address`. Blocks while it searches the processes
-    /// of this host for the one that uses the port.
+    /// Builds the problem report for the `error` from binding `address`. If the port is in use,
+    /// blocks while it searches this host's processes for the owner.
     pub fn bind_problem(self, address: SocketAddr, error: &io::Error) -> Problem {
         let [part, name, of_number, of_address] = self.labels_and_env_vars();
         let what = format!("{name} port {address} cannot be opened");
@@ -65,7 +65,7 @@ impl AgentPort {
         protocols.find_map(|protocol| port_owner::find_owner(*protocol, address))
     }
 
-    /// Explains that another program has the port.
+    /// Builds the problem report for a port that another process has bound.
     pub fn in_use_problem(self, address: SocketAddr, owner: Option<PortOwner>) -> Problem {
         let [part, name, of_number, of_address] = self.labels_and_env_vars();
         let owner = owner.map(|owner| owner.to_string());
@@ -90,7 +90,7 @@ impl AgentPort {
     /// Opens the port with its protocols, and closes it again.
     ///
     /// # Errors
-    /// Those of the system.
+    /// If the port cannot be bound.
     pub fn try_bind(self, address: SocketAddr) -> io::Result<()> {
         self.protocols()
             .iter()

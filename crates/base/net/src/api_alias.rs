@@ -20,6 +20,7 @@ const ALIAS_NETWORK_OCTETS: [u8; 2] = [127, 168];
 /// The loopback alias through which data planes reach one agent's API.
 #[derive(Debug, Clone, Copy)]
 pub struct ApiAlias {
+    /// The address on which the API listens.
     bound: SocketAddr,
     /// The alias IP address, with the API's port.
     pub address: SocketAddr,

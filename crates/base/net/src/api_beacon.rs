@@ -9,7 +9,7 @@ use std::{net::SocketAddr, os::unix::net::UnixDatagram};
 
 /// Prefix of the socket's name.
 const SOCKET_NAME_PREFIX: &str = "sidecar-api-";
-/// Limit for the kernel's table of Unix sockets, in bytes.
+/// Maximum number of bytes to read from `/proc/net/unix`.
 const SOCKET_TABLE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of returned addresses.
 const AGENTS_MAX: usize = 16;
@@ -29,8 +29,8 @@ pub fn publish(_bound: SocketAddr) -> Option<UnixDatagram> {
     None
 }
 
-/// Returns the bound API addresses of all agents in this network namespace, sorted; none without
-/// Linux's table.
+/// Returns the bound API addresses of all agents in this network namespace, sorted; empty if
+/// `/proc/net/unix` cannot be read.
 pub fn published_addresses() -> Vec<SocketAddr> {
     use std::io::Read as _;
     let mut table = Vec::new();

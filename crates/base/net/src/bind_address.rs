@@ -97,7 +97,8 @@ fn record_added_address(address: IpAddr) {
     }
 }
 
-/// Returns `ip`, or for an unspecified address one that clients can use.
+/// Returns an address at which clients can reach a socket bound to `ip`: `ip` itself, or for a
+/// wildcard normally the host's `advertised` address.
 pub fn reachable_ip(ip: IpAddr, advertised: IpAddr) -> IpAddr {
     if !ip.is_unspecified() {
         return ip;
@@ -122,7 +123,7 @@ pub fn ensure_assigned(wanted: IpAddr) -> Result<bool, Problem> {
     Ok(true)
 }
 
-/// Returns the problem of an address that could not be added.
+/// Builds the problem report for a bind address that could not be added to an interface.
 pub fn add_failed_problem(wanted: IpAddr, reason: &str) -> Problem {
     let used = loopback_of_same_family(wanted);
     missing_address_problem(wanted)
@@ -132,7 +133,7 @@ pub fn add_failed_problem(wanted: IpAddr, reason: &str) -> Problem {
         .fix("give the agent CAP_NET_ADMIN, or add the address and restart the agent")
 }
 
-/// Returns the problem of an address that no interface has.
+/// Builds the problem report for a bind address that no interface has.
 pub fn missing_address_problem(wanted: IpAddr) -> Problem {
     Problem::failed(
         "bind-ip",

@@ -32,7 +32,7 @@ pub fn control_group_of(
 pub struct InstancePort {
     /// Instance ID. For a container, this is the short container ID.
     pub id: String,
-    /// Address at which this host reaches it.
+    /// Address at which this host reaches the port.
     pub address: SocketAddr,
     /// Whether all connections to the port come from the proxy, in this host's network namespace.
     pub is_relayed: bool,
@@ -54,8 +54,8 @@ impl ConnectionObserver {
         return Self(ports.len());
     }
 
-    /// Returns the connections of each port, in their order; `None` where they are not visible.
-    /// Blocks.
+    /// Returns the open connections of each port, in the order given to [`Self::new`]; `None` for a
+    /// port whose sockets are not visible. Blocks.
     pub fn connections(&self) -> Vec<Option<Vec<Connection>>> {
         #[cfg(target_os = "linux")]
         return tables::read_connections(&self.0);

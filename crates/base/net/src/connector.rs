@@ -72,7 +72,7 @@ pub enum DialError {
     Connect {
         /// The last address tried.
         address: SocketAddr,
-        /// Error of the operating system.
+        /// The operating system's error for that address.
         #[source]
         cause: io::Error,
     },
@@ -93,7 +93,7 @@ pub enum DialError {
         #[source]
         cause: io::Error,
     },
-    /// Timeout.
+    /// The deadline passed before the connection was established.
     #[error(transparent)]
     Timeout(#[from] TimedOut),
 }
@@ -102,7 +102,7 @@ pub enum DialError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no answer within {:?}: still {doing}", truncate_to_millis(*.limit))]
 pub struct TimedOut {
-    /// The timeout.
+    /// The total time that was allowed.
     pub limit: Duration,
     /// The operation that was in progress.
     pub doing: &'static str,

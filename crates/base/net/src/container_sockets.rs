@@ -19,7 +19,7 @@ use crate::{
 
 /// Where the host's `/proc` is mounted when the agent runs in a container.
 pub const HOST_PROC: &str = "/host/proc";
-/// Maximum number of lines that are read of one table.
+/// Maximum number of lines to read from one socket table, such as `/proc/PID/net/tcp`.
 const SOCKET_TABLE_LINES_MAX: usize = 4096;
 /// Buffer size for a counters file. The largest has about 1,500 bytes.
 const COUNTERS_BYTES_MAX: usize = 4096;
@@ -43,7 +43,7 @@ pub struct SocketCounts {
     udp: i64,
 }
 
-/// Sorted addresses of the sockets without a peer.
+/// Local addresses of a container's listening TCP sockets and unconnected UDP sockets, sorted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BoundSockets {
     pub tcp: Vec<SocketAddr>,
@@ -88,7 +88,7 @@ fn is_in_container(root: &str, process: u32, id: &str) -> bool {
 }
 
 impl ContainerProcess {
-    /// See [`find_process`].
+    /// Finds a process of the container `id`, trying `likely` first; see [`find_process`].
     pub fn find(id: &str, likely: Option<Self>) -> Option<Self> {
         find_process(&PROC_ROOT, id, likely.map(|likely| likely.0)).map(Self)
     }
@@ -171,7 +171,7 @@ impl SocketCounts {
     }
 }
 
-/// Reads a line such as `TCP: inuse 3`.
+/// Returns the socket count from the line that starts with `title`, such as `TCP: inuse 3`.
 fn sockets_in_use(counters: &str, title: &str) -> i64 {
     counter_value(counters, title, 2)
 }

@@ -24,9 +24,9 @@ pub async fn is_listening(protocol: Protocol, address: SocketAddr) -> bool {
     }
 }
 
-/// Returns whether a TCP connection to `public` is seen to arrive at the same port of this host.
-/// The test misses connections that Docker forwards to a container, and those whose source port the
-/// router changes.
+/// Connects to `public`, and returns whether that connection then appears as an incoming one on the
+/// same port of this host. The test misses connections that Docker forwards to a container, and
+/// those whose source port the router changes.
 ///
 /// # Errors
 /// If `connect` fails.

@@ -2,7 +2,7 @@
 //!
 //! Both sides of a connection present a raw public key in place of a certificate (RFC 7250). The
 //! handshake accepts any key that the peer can sign with, so it only identifies the peer. The
-//! caller then authorises it by its fingerprint and its *passes*.
+//! caller then authorises it by its fingerprint and by the [`GossipKeyProof`]s that it presents.
 //!
 //! A [`GossipKeyProof`] proves that a host has a gossip key. It is bound to the host's public key,
 //! so it is useless to any other host, and it reveals nothing about the gossip key.
@@ -45,8 +45,8 @@ const KEY_PROOF_HMAC_LABEL: &[u8] = b"sidecar-pass/1";
 /// PKCS #8 encoding of an Ed25519 key, up to its seed (RFC 8410, 7).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-/// Derives the key that signs passes from a gossip key. Only the derived key leaves the agent's
-/// process.
+/// Derives from a gossip key the HMAC key for [`GossipKeyProof`]s. Only the derived key leaves the
+/// agent's process.
 pub fn derive_key(gossip_key: &[u8]) -> TunnelKey {
     let mut seed = [0; 32];
     let secret = Salt::new(HKDF_SHA256, KEY_DERIVATION_SALT).extract(gossip_key);
@@ -74,14 +74,14 @@ pub fn peer_fingerprint(connection: &CommonState) -> Option<Fingerprint> {
 /// An Ed25519 key pair. Cheap to clone.
 #[derive(Clone)]
 pub struct KeyPair {
-    /// The pair as the TLS library needs it.
+    /// The key pair in the form that rustls uses.
     pub certified: Arc<CertifiedKey>,
     /// Fingerprint of the public key.
     pub fingerprint: Fingerprint,
 }
 
 impl KeyPair {
-    /// Returns the pair with this seed.
+    /// Derives the key pair from a 32-byte seed.
     pub fn new(seed: &TunnelKey) -> Self {
         let encoded = PrivatePkcs8KeyDer::from([PKCS8_PREFIX, &seed.0].concat());
         let private = any_eddsa_type(&encoded).expect("invariant: any 32 bytes are a seed");

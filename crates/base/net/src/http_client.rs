@@ -53,8 +53,8 @@ const HEAD_BYTES_MAX: usize = 256 * 1024;
 const HEAD_FIELDS_MAX: usize = 2000;
 /// Maximum number of cookies taken from a response.
 const COOKIES_MAX: usize = 32;
-/// Timeout of the body once the status is known. A server should be able to finish its response,
-/// but an endless body must not delay a good status.
+/// How long to keep reading the body after the status has arrived. A server should be able to
+/// finish its response, but an endless body must not delay a good status.
 const BODY_START_TIMEOUT: Duration = Duration::from_millis(200);
 /// Checks that a URL can be requested.
 ///
@@ -81,18 +81,19 @@ pub struct HttpClient {
 /// The response after the last redirect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
-    /// Status code, of any class.
+    /// The HTTP status code, which may be an error status.
     pub status: u16,
     /// The body's beginning, at most [`BODY_START_BYTES_MAX`]; shorter when the body is slow.
     pub body_start: Bytes,
-    /// Values of `Set-Cookie`, at most [`COOKIES_MAX`]; none where a redirect was followed.
+    /// The `Set-Cookie` values of the final response, at most [`COOKIES_MAX`]. Cookies set by
+    /// redirect responses are not included.
     pub cookies: Vec<String>,
 }
 
 /// Parts of a request besides its URL.
 #[derive(Debug, Clone, Default)]
 struct RequestContent {
-    /// A JSON document; makes the request a POST.
+    /// The JSON request body. If it is set, the request is a POST.
     json: Option<Bytes>,
     cookie: String,
     /// Whether to send a POST even without a JSON body, as API commands do.
@@ -108,13 +109,13 @@ pub enum HttpError {
     InvalidUrl {
         /// The URL as it was given, or as a redirect made it, without credentials.
         url: String,
-        /// Reason why it cannot be used.
+        /// Why the URL is invalid.
         reason: String,
     },
     /// The connection failed.
     #[error("cannot request {url}: {cause}")]
     Dial {
-        /// The URL.
+        /// The requested URL, without credentials.
         url: String,
         /// The connection error; never [`DialError::Timeout`].
         #[source]
@@ -123,15 +124,15 @@ pub enum HttpError {
     /// The server has sent bytes that are not HTTP.
     #[error("no HTTP answer from {url}: it speaks another protocol")]
     OtherProtocol {
-        /// The URL.
+        /// The requested URL, without credentials.
         url: String,
     },
     /// The connection broke, or the response is malformed.
     #[error("no HTTP answer from {url}: {reason}")]
     InvalidResponse {
-        /// The URL.
+        /// The requested URL, without credentials.
         url: String,
-        /// What went wrong.
+        /// Description of the I/O or protocol error.
         reason: String,
     },
     /// More than [`REDIRECTS_MAX`] redirects.
@@ -154,10 +155,10 @@ pub enum HttpError {
         #[source]
         cause: Box<Self>,
     },
-    /// Timeout.
+    /// The request did not finish before its deadline.
     #[error("{url}: {late}")]
     Timeout {
-        /// The URL.
+        /// The requested URL, without credentials.
         url: String,
         /// The operation that was in progress.
         #[source]
@@ -168,9 +169,10 @@ pub enum HttpError {
 /// A response with a body that is still arriving. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct StreamingResponse {
-    /// Status code, of any class.
+    /// The HTTP status code, which may be an error status.
     pub status: u16,
-    /// Values of `Set-Cookie`, at most [`COOKIES_MAX`]; none where a redirect was followed.
+    /// The `Set-Cookie` values of the final response, at most [`COOKIES_MAX`]. Cookies set by
+    /// redirect responses are not included.
     cookies: Vec<String>,
     url: String,
     body: Body,
@@ -212,7 +214,7 @@ impl StreamingResponse {
 /// Result of a single request in the redirect loop.
 enum ExchangeOutcome {
     Done(StreamingResponse),
-    /// A redirect; `keeps_body` if the content is to be sent again.
+    /// The server redirected the request. `keeps_body` is set if the body must be sent again.
     Redirect {
         to: String,
         keeps_body: bool,

@@ -76,8 +76,8 @@ impl HttpConnection {
         Self::handshake(settings, Box::new(stream)).await
     }
 
-    /// Stream and future are boxed: otherwise hyper's client is compiled for each type of stream,
-    /// in each calling crate.
+    /// Sets up the connection and spawns its I/O task. The stream and the future are boxed, or
+    /// hyper's client would be compiled for each stream type in each calling crate.
     fn handshake(
         settings: &http1::Builder,
         stream: Box<dyn Stream>,
@@ -85,7 +85,7 @@ impl HttpConnection {
         Box::pin(async move {
             let (sender, connection) = settings.handshake(TokioIo::new(stream)).await?;
             let task = sys::task::spawn(async move {
-                // The reader of the response receives the error.
+                // Ignore a connection error here: whoever reads the response gets it too.
                 let _ = connection.await;
             });
             Ok(Self {
@@ -118,7 +118,7 @@ impl HttpConnection {
 }
 
 impl Body {
-    /// The next piece; `None` at the end. Trailers are skipped. Cancel safe.
+    /// Returns the next chunk of the body; `None` at its end. Trailers are skipped. Cancel safe.
     ///
     /// # Errors
     /// When the connection breaks.
@@ -131,7 +131,7 @@ impl Body {
         Ok(None)
     }
 
-    /// The whole body.
+    /// Reads the rest of the body into memory.
     ///
     /// # Errors
     /// When the connection breaks, the body is larger than `bytes_max`, or no piece arrives for as

@@ -16,18 +16,18 @@ use hyper_util::{
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// The protocols of a server, and their limits.
+/// Configuration of the HTTP versions that a server accepts, and of their limits.
 pub type Protocols = Builder<TokioExecutor>;
 
-/// HTTP/1.1 and HTTP/2, with hyper's limits.
+/// Returns a configuration that accepts HTTP/1.1 and HTTP/2, with hyper's default limits.
 pub fn default_protocols() -> Protocols {
     let mut protocols = Builder::new(TokioExecutor::new());
     protocols.http2().timer(TokioTimer::new());
     protocols
 }
 
-/// Serves until the `shutdown`, and then waits for the open requests. Dropping the future closes
-/// only the listener.
+/// Serves until `shutdown` is cancelled, and then waits for the open requests. Dropping the future
+/// closes only the listener.
 pub fn serve(
     mut listener: TcpListener,
     router: Router,

@@ -22,7 +22,7 @@ pub fn bridge_port(_: IpAddr) -> Option<catalog::BridgePort> {
 pub enum Reachability {
     /// A physical network card, or a virtual one that replaces it.
     Network,
-    /// An overlay, a dummy or the loopback interface: mostly addresses of pods or of a cluster's
+    /// An overlay, dummy or loopback interface. Its addresses mostly belong to pods or cluster
     /// services.
     Overlay,
     /// A host-internal bridge for containers or virtual machines, with the same address on every
@@ -39,13 +39,14 @@ const OVERLAY_KINDS: [&str; 8] = [
 const UPLINK_KINDS: [&str; 4] = ["", "bond", "team", "vlan"];
 /// Name prefixes of the host-only interfaces of VirtualBox and VMware, which report no kind.
 const HOST_ONLY_PREFIXES: [&str; 2] = ["vboxnet", "vmnet"];
-/// Kinds of the pairs of interfaces that join two network namespaces.
+/// Interface kinds that come in pairs and connect two network namespaces.
 const VETH_KINDS: [&str; 2] = ["netkit", "veth"];
 
-/// Likelihood that other hosts reach the addresses of `interface`, one of `all`.
+/// Classifies how likely other hosts are to reach the addresses of `interface`. `all` lists this
+/// host's interfaces.
 ///
-/// A bridge with a network card, a bond or a VLAN as port (`br0`, `vmbr0`) is the host's own
-/// interface.
+/// A bridge that has a network card, bond or VLAN as a port (such as `br0` or `vmbr0`) counts as
+/// the host's uplink, not as a container bridge.
 pub fn reachability(interface: &Interface, all: &[Interface]) -> Reachability {
     let has_uplink =
         || member_interfaces(interface, all).any(|port| UPLINK_KINDS.contains(&port.kind.as_str()));

@@ -13,7 +13,7 @@ use tokio::net::TcpSocket;
 /// given. Also returns the address to connect to.
 ///
 /// # Errors
-/// As [`inside`].
+/// As [`run_in_namespace`].
 pub fn tcp_socket(
     address: SocketAddr,
     entrance: Option<NetworkNamespace>,
@@ -27,7 +27,7 @@ pub fn tcp_socket(
 /// Like [`tcp_socket`], for any type of socket. `create` gets the address to connect to.
 ///
 /// # Errors
-/// As [`inside`].
+/// As [`run_in_namespace`].
 pub fn socket_in_namespace<S>(
     address: SocketAddr,
     entrance: Option<NetworkNamespace>,

@@ -30,7 +30,7 @@ pub enum PemError {
     NotBase64(usize),
 }
 
-/// The certificates of a chain, at least one.
+/// Parses a PEM certificate chain. The result is never empty.
 ///
 /// # Errors
 /// When there is none, or one is broken.
@@ -57,7 +57,7 @@ pub fn parse_ca_bundle(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemE
     }
 }
 
-/// The first private key.
+/// Parses the first private key in PEM text.
 ///
 /// # Errors
 /// When there is none, or it is broken.

@@ -100,9 +100,9 @@ impl ResolvedAddresses {
 #[derive(Debug, thiserror::Error)]
 #[error("cannot resolve {name:?}: {reason}")]
 pub struct ResolveError {
-    /// The name.
+    /// The name that was looked up.
     pub name: String,
-    /// The result of the last query.
+    /// Why the lookup failed, such as the errors from the name servers.
     pub reason: String,
     /// The local error, such as running out of file descriptors, that prevented a query.
     #[source]

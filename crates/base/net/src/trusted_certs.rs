@@ -324,7 +324,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
     }
 }
 
-/// Verifies the alternative names.
+/// Checks `server_name` against the certificate's subject alternative names.
 fn verify_name(
     der: &CertificateDer<'_>,
     certificate: &Certificate,

@@ -30,8 +30,8 @@ pub(super) enum SocketFilter {
     Outgoing(SocketAddr),
     /// Sockets that a process on this host accepted at the address.
     Accepted(SocketAddr),
-    /// Sockets that the container of this PID accepted from outside, on any port: the catalog
-    /// record lacks the port inside the container.
+    /// Incoming connections of the container that runs this PID. They are matched on every
+    /// listening port, because the catalog does not record the container's internal port.
     Container(u32),
 }
 

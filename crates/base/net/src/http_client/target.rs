@@ -33,7 +33,7 @@ const PORT_DIGITS_MAX: usize = 5;
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct HttpUrl {
     pub(super) scheme: Scheme,
-    /// `user:password`, still percent-encoded.
+    /// The URL's credentials as `user:password`, still percent-encoded.
     userinfo: Option<String>,
     /// Host and port for the `Host` header.
     pub(super) authority: String,
@@ -92,7 +92,7 @@ impl HttpUrl {
         })
     }
 
-    /// Target of a `Location` header, relative to this one.
+    /// Resolves the value of a `Location` header against this URL.
     pub(super) fn join(&self, location: &str) -> Result<Self, HttpError> {
         if has_scheme(location) {
             return Self::parse(location);

@@ -24,18 +24,18 @@ use crate::{
     },
 };
 
-/// `RTM_NEWROUTE`.
+/// Netlink message type that adds a route.
 const RTM_NEWROUTE: u16 = 24;
-/// `IFLA_NET_NS_PID`, and `IFLA_INFO_DATA` with `VETH_INFO_PEER`.
+/// Link attributes for creating a veth pair with one end in another network namespace.
 const IFLA_NET_NS_PID: u16 = 19;
 const IFLA_INFO_DATA: u16 = 2;
 const VETH_INFO_PEER: u16 = 1;
 const VETH_LINK_KIND: &str = "veth";
-/// `RT_TABLE_MAIN` and `RTPROT_STATIC`.
+/// The main routing table, and the origin code of a static route.
 const RT_TABLE_MAIN: u8 = 254;
 const RTPROT_STATIC: u8 = 4;
 
-/// A client on a bridge.
+/// Network settings of the temporary test client that is attached to a Docker bridge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BridgeClient {
     /// Index of the bridge.
@@ -43,7 +43,7 @@ pub struct BridgeClient {
     /// Unused address in the bridge's network, and the length of the network's prefix.
     pub address: Ipv4Addr,
     pub prefix_bits: u8,
-    /// Address of the bridge.
+    /// The bridge's own address, which is the client's default gateway.
     pub gateway: Ipv4Addr,
 }
 

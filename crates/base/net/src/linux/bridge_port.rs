@@ -13,15 +13,15 @@ use crate::{
     },
 };
 
-/// `RTM_GETNEIGH`.
+/// Netlink message type that lists neighbour entries.
 const RTM_GETNEIGH: u16 = 30;
-/// `struct ndmsg`: family, padding, index, state, flags, type.
+/// Size of `struct ndmsg`: family, padding, index, state, flags, type.
 const NDMSG_BYTES: usize = 12;
-/// `NDA_DST`, `NDA_LLADDR` and `NDA_MASTER`.
+/// Attributes of a neighbour entry: its IP address, MAC address and bridge.
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
 const NDA_MASTER: u16 = 9;
-/// `AF_BRIDGE`.
+/// Address family that selects the bridges' forwarding databases.
 const AF_BRIDGE: u8 = 7;
 
 /// Returns the port by which packets for `ip` leave their bridge. The kernel knows it once this

@@ -24,7 +24,7 @@ const MESSAGE_BYTES_MAX: usize = 32 << 10;
 /// Request for the lock of a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockRequest {
-    /// A name such as `shop/migrate`.
+    /// The job's name, such as `shop/migrate`.
     pub job: String,
     /// The services that the job depends on.
     pub dependencies: Vec<String>,
@@ -84,7 +84,8 @@ impl AgentQuery {
         receive(&mut agent, Reply::parse).await
     }
 
-    /// Reads the request of a new connection.
+    /// Reads the request of a new connection, and rejects it unless the peer is root or the agent's
+    /// user.
     pub async fn receive(container: &mut UnixStream) -> io::Result<Self> {
         let request = receive(container, Self::parse).await?;
         let user = container.peer_cred()?.uid();
@@ -140,7 +141,7 @@ impl fmt::Display for Reply {
     }
 }
 
-/// Opens the agent's socket.
+/// Listens on the agent's lock socket in `directory`.
 pub fn listen(directory: &Path) -> io::Result<UnixListener> {
     stand_in::listen_as(directory, SOCKET_NAME)
 }

@@ -11,17 +11,17 @@ pub use netlink_sys::{Socket, protocols};
 
 /// Length of a message header.
 pub const HEADER_BYTES: usize = 16;
-/// `NLM_F_REQUEST`, `_ACK`, `_EXCL`, `_DUMP`, `_CREATE` and `_APPEND`.
+/// Flags of a netlink message header.
 pub const NLM_F_REQUEST: u16 = 0x1;
 pub const NLM_F_ACK: u16 = 0x4;
 pub const NLM_F_EXCL: u16 = 0x200;
 pub const NLM_F_DUMP: u16 = 0x300;
 pub const NLM_F_CREATE: u16 = 0x400;
 pub const NLM_F_APPEND: u16 = 0x800;
-/// `NLMSG_ERROR` and `NLMSG_DONE`.
+/// Message types that end a response: an error or acknowledgement, and the end of a dump.
 pub const NLMSG_ERROR: u16 = 2;
 pub const NLMSG_DONE: u16 = 3;
-/// `AF_INET` and `AF_INET6`.
+/// Address families of IPv4 and IPv6.
 pub const AF_INET: u8 = 2;
 pub const AF_INET6: u8 = 10;
 /// Size of the receive buffer; pieces of a dump are shorter.

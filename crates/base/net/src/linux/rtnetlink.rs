@@ -16,48 +16,50 @@ use super::netlink::{
 };
 use crate::interface::{Interface, LOOPBACK_INDEX, NextHop};
 
-/// A number that no interface has: the kernel counts up from 1.
+/// An interface index that is not in use, as the kernel assigns them from 1 up.
 const UNUSED_INTERFACE_INDEX: u32 = i32::MAX as u32;
-/// `RTM_NEWLINK`, `RTM_DELLINK` and `RTM_GETLINK`.
+/// Message types that create, delete and list interfaces.
 pub(super) const RTM_NEWLINK: u16 = 16;
 const RTM_DELLINK: u16 = 17;
 const RTM_GETLINK: u16 = 18;
-/// `struct ifinfomsg`: family, type, index, flags, change.
+/// Size of `struct ifinfomsg`: family, type, index, flags, change.
 const LINK_HEADER_BYTES: usize = 16;
-/// `IFF_UP` and `IFF_LOOPBACK`.
+/// Interface flags: administratively up, and loopback.
 pub(super) const IFF_UP: u32 = 1;
 const IFF_LOOPBACK: u32 = 8;
-/// `IFLA_IFNAME`, `IFLA_MASTER`, `IFLA_LINKINFO`, and `IFLA_INFO_KIND` in the latter.
+/// Interface attributes: name, bridge or bond, and link info, which contains the kind.
 const IFLA_IFNAME: u16 = 3;
 pub(super) const IFLA_MASTER: u16 = 10;
 pub(super) const IFLA_LINKINFO: u16 = 18;
 pub(super) const IFLA_INFO_KIND: u16 = 1;
-/// `RTM_NEWADDR`, `RTM_DELADDR` and `RTM_GETADDR`.
+/// Message types that add, delete and list addresses.
 pub(super) const RTM_NEWADDR: u16 = 20;
 const RTM_DELADDR: u16 = 21;
 const RTM_GETADDR: u16 = 22;
-/// `struct ifaddrmsg`: family, prefix length, flags, scope, index.
+/// Size of `struct ifaddrmsg`: family, prefix length, flags, scope, index.
 const ADDRESS_HEADER_BYTES: usize = 8;
-/// `IFA_ADDRESS` and `IFA_LOCAL`.
+/// Address attributes. They differ only on point-to-point links, where the first is the peer's.
 pub(super) const IFA_ADDRESS: u16 = 1;
 pub(super) const IFA_LOCAL: u16 = 2;
-/// `IFA_F_NODAD`.
+/// Address flag that skips duplicate address detection.
 const IFA_F_NODAD: u8 = 0x02;
-/// `IFA_F_TEMPORARY`, `_DADFAILED`, `_DEPRECATED` and `_TENTATIVE`.
+/// Flags of IPv6 addresses that other hosts cannot rely on: `IFA_F_TEMPORARY`, `_DADFAILED`,
+/// `_DEPRECATED` and `_TENTATIVE`.
 const UNSTABLE_ADDRESS_FLAGS: u8 = 0x01 | 0x08 | 0x20 | 0x40;
-/// `RTM_GETROUTE`.
+/// Message type that looks up a route.
 const RTM_GETROUTE: u16 = 26;
-/// `struct rtmsg`: family, lengths of the prefixes, type of service, table, origin, scope, type,
-/// flags.
+/// Size of `struct rtmsg`: family, lengths of the prefixes, type of service, table, origin, scope,
+/// type, flags.
 const ROUTE_HEADER_BYTES: usize = 12;
-/// `RTA_DST`, `RTA_OIF`, `RTA_GATEWAY`, and `RTA_VIA` for a gateway of the other family.
+/// Route attributes: destination, output interface, gateway, and gateway of the other address
+/// family.
 const RTA_DST: u16 = 1;
 const RTA_OIF: u16 = 4;
 pub(super) const RTA_GATEWAY: u16 = 5;
 const RTA_VIA: u16 = 18;
-/// `RTA_PREFSRC`.
+/// Route attribute with the preferred source address.
 const RTA_PREFSRC: u16 = 7;
-/// `RTN_UNICAST` and `RTN_LOCAL`.
+/// Route types: to another machine, and to an address of this host.
 pub(super) const RTN_UNICAST: u8 = 1;
 const RTN_LOCAL: u8 = 2;
 
@@ -198,8 +200,7 @@ fn read_address(message: &[u8]) -> Option<InterfaceAddress> {
         interface: read_u32(&header[4..])?,
         ip,
         prefix_bits: header[1],
-        // For IPv4 the flag `IFA_F_SECONDARY`, which has the number of `IFA_F_TEMPORARY`, is
-        // irrelevant.
+        // Ignore the flags for IPv4, where the bit of `IFA_F_TEMPORARY` means `IFA_F_SECONDARY`.
         is_stable: ip.is_ipv4() || header[2] & UNSTABLE_ADDRESS_FLAGS == 0,
     })
 }
@@ -269,7 +270,8 @@ pub(super) fn send_change_request(
     exchange(NETLINK_ROUTE, (kind, NLM_F_ACK | flags), message, |_| {})
 }
 
-/// `struct ifinfomsg`: family and type, index (0 for any), flags, and which of them to change.
+/// Encodes a `struct ifinfomsg` that sets `flags` on the interface `index`. With index 0, the
+/// kernel assigns one.
 pub(super) fn link_header(index: u32, flags: u32) -> Vec<u8> {
     [0, index, flags, flags].map(u32::to_ne_bytes).concat()
 }

@@ -31,7 +31,7 @@ const SOCK_DESTROY: u16 = 21;
 /// Socket filter of a request: protocol number, bitmask of extensions, and bitmask of socket
 /// states.
 pub type SocketSelection = (u8, u8, u32);
-/// Sockets that accept connections or datagrams from anyone.
+/// Filters for listening TCP sockets and unconnected UDP sockets.
 const TCP_LISTEN: SocketSelection = (6, 0, 1 << 10);
 const UDP_UNCONNECTED: SocketSelection = (17, 0, 1 << 7);
 /// TCP sockets in the ESTABLISHED or SYN_RECV state.
@@ -48,7 +48,7 @@ const COOKIE_OFFSET: usize = 40;
 const INET_DIAG_MSG_BYTES: usize = 72;
 const SOCKET_ID_OFFSET: usize = 4;
 const INODE_OFFSET: usize = 68;
-/// `INET_DIAG_CGROUP_ID`, since Linux 5.8.
+/// Attribute with the ID of a socket's cgroup. Available since Linux 5.8.
 const INET_DIAG_CGROUP_ID: u16 = 21;
 /// Size of the buffer for the description of one socket, which has about 150 bytes.
 const DESCRIPTION_BYTES_MAX: usize = 1024;
@@ -110,8 +110,8 @@ pub fn destroy_listener(address: SocketAddr) -> Result<(), NetlinkError> {
     destroy(family, &identity)
 }
 
-/// Returns the ID of the control group (version 2) of the socket of this host that sends from
-/// `from` to `to`. Takes some microseconds, and needs no privilege.
+/// Returns the cgroup v2 ID of the local socket whose own address is `from` and whose peer is `to`.
+/// Takes a few microseconds, and needs no privilege.
 pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Option<u64> {
     thread_local! {
         static CACHED_NETLINK_SOCKET: RefCell<Option<Socket>> = const { RefCell::new(None) };
@@ -177,7 +177,7 @@ pub fn listening_sockets(protocol: Protocol) -> Result<BTreeMap<SocketAddr, u64>
     Ok(inodes)
 }
 
-/// Returns whether a socket is seen to receive the datagrams to this address of the host.
+/// Returns whether a UDP socket is bound to this local address, directly or by a wildcard.
 pub(crate) fn has_datagram_socket(address: SocketAddr) -> bool {
     let sockets = listening_sockets(Protocol::Udp).unwrap_or_default();
     sockets.keys().any(|bound| {
@@ -187,8 +187,8 @@ pub(crate) fn has_datagram_socket(address: SocketAddr) -> bool {
     })
 }
 
-/// Returns whether a TCP connection from the port `from` of any host is seen to have arrived at the
-/// port `to`.
+/// Returns whether this host has a TCP connection with local port `to` and remote port `from`,
+/// established or half-open.
 pub(crate) fn has_inbound_connection(from: u16, to: u16) -> bool {
     let ports = [to.to_be_bytes(), from.to_be_bytes()].concat();
     let mut is_seen = false;

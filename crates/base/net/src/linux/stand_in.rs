@@ -46,7 +46,7 @@ const MESSAGE_BYTES_MAX: usize = 4096;
 /// Listen backlog. It is large because all stand-ins of a host connect at once when a proxy starts.
 const LISTEN_BACKLOG: i32 = 1024;
 
-/// One packet.
+/// A message between a stand-in and the proxy. Each is sent as one packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
     /// First message of the stand-in, with the ports that it has opened already.
@@ -64,9 +64,9 @@ pub enum Message {
     Open((Protocol, u16)),
     /// Request of the proxy to close a port, without a reply.
     Close((Protocol, u16)),
-    /// Reply to [`Self::Open`], with the socket as its descriptor.
+    /// Successful reply to [`Self::Open`]. The socket's file descriptor is attached.
     Socket,
-    /// Reply to [`Self::Open`] or [`Self::Hello`], with the reason.
+    /// Rejects a [`Self::Open`] or [`Self::Hello`], with the reason.
     Refused(String),
     /// The service has a healthy instance, and the proxy serves all its open ports.
     Routed,

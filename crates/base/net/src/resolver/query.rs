@@ -21,8 +21,8 @@ use super::settings::ResolvConf;
 use crate::interfaces::unspecified_source_for;
 use sys::process::descriptors;
 
-/// Time for each server in the first round. A dead first server must not use up the time of a
-/// health check; slow servers have their full time in the rounds that follow.
+/// Timeout per name server in the first round of queries. It is short, so that a dead first server
+/// does not use up a health check's time. Slow servers get the full timeout in later rounds.
 const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of a datagram, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 4096;
@@ -40,7 +40,7 @@ pub(super) struct QueryAnswer {
 /// Error of a query that no name server answered.
 #[derive(Debug)]
 pub(super) struct QueryError {
-    /// The result at each server.
+    /// A message that lists the failure at each name server.
     pub(super) reason: String,
     /// Whether a server timed out, in which case another query would wait just as long.
     pub(super) is_timeout: bool,
@@ -169,7 +169,7 @@ async fn exchange_udp(server: SocketAddr, query: &Message, bytes: &[u8]) -> io::
     }
 }
 
-/// The message, if it is the response to `query`.
+/// Parses a DNS message; `None` if it is malformed or is not the response to `query`.
 fn parse_response(bytes: &[u8], query: &Message) -> Option<Message> {
     let message = Message::from_vec(bytes).ok()?;
     let is_response = message.metadata.message_type == MessageType::Response

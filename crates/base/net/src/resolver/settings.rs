@@ -24,9 +24,9 @@ pub(super) struct ResolvConf {
     pub(super) servers: Vec<SocketAddr>,
     search: Vec<Name>,
     dots: usize,
-    /// Time for one query to one server.
+    /// Timeout for one query to one name server (`options timeout`).
     pub(super) timeout: Duration,
-    /// Rounds over all servers.
+    /// Maximum number of rounds of queries to the name servers (`options attempts`).
     pub(super) attempts: u32,
     /// Whether each query starts at the next server (`options rotate`).
     pub(super) rotates: bool,

@@ -11,14 +11,14 @@ pub const NF_INET_PRE_ROUTING: u32 = 0;
 /// `NF_INET_LOCAL_IN`: the hook for packets to this host.
 pub const NF_INET_LOCAL_IN: u32 = 1;
 
-/// `NFTA_CHAIN_TABLE`, `_NAME`, `_HOOK` with `NFTA_HOOK_HOOKNUM`, and `_TYPE`.
+/// Netlink attributes of a chain: its table, name, hook (with the nested hook number) and type.
 const NFTA_CHAIN_TABLE: u16 = 1;
 const NFTA_CHAIN_NAME: u16 = 3;
 const NFTA_CHAIN_HOOK: u16 = 4;
 const NFTA_HOOK_HOOKNUM: u16 = 1;
 const NFTA_CHAIN_TYPE: u16 = 7;
 
-/// A base chain, in a message of the kernel.
+/// A base chain (one attached to a netfilter hook), borrowed from the kernel's response.
 #[derive(Debug)]
 pub struct BaseChain<'a> {
     /// Family of its table, such as [`NFPROTO_INET`](super::batch::NFPROTO_INET).
@@ -27,7 +27,7 @@ pub struct BaseChain<'a> {
     pub table: &'a str,
     /// Name of the chain.
     pub name: &'a str,
-    /// `filter`, `nat` or `route`.
+    /// The chain's type: `filter`, `nat` or `route`.
     pub chain_type: &'a str,
     /// Number of its hook, such as [`NF_INET_LOCAL_IN`].
     pub hook: u32,

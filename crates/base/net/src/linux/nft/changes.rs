@@ -8,11 +8,11 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// `NFNLGRP_NFTABLES`.
+/// Netlink multicast group that announces nf_tables changes.
 const NFNLGRP_NFTABLES: u32 = 7;
 /// Minimum time between two notifications, for hosts whose rules change all the time.
 const NOTIFICATION_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Maximum number of messages that are discarded for one notification.
+/// Maximum number of queued kernel messages that are merged into one notification.
 const DISCARDED_MESSAGES_MAX: usize = 4096;
 
 /// A subscription to nf_tables change notifications.

@@ -17,14 +17,16 @@ use crate::linux::netlink::{
 /// Numbers of the transport protocols.
 pub const IPPROTO_TCP: u8 = 6;
 pub const IPPROTO_UDP: u8 = 17;
-/// `IPCTNL_MSG_CT_GET` and `_DELETE`, with their subsystem.
+/// Message types that list and delete entries: `IPCTNL_MSG_CT_GET` and `_DELETE`, with the
+/// conntrack subsystem in the high byte.
 const GET_ENTRY_MESSAGE_TYPE: u16 = 0x101;
 const DELETE_ENTRY_MESSAGE_TYPE: u16 = 0x102;
-/// `CTA_TUPLE_ORIG`, `CTA_TUPLE_REPLY` and `CTA_PROTOINFO`.
+/// Attributes of an entry: its addresses in the original and reply directions, and its protocol
+/// state.
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_PROTOINFO: u16 = 4;
-/// `TCP_CONNTRACK_TIME_WAIT` and `_CLOSE`.
+/// Conntrack states of a closed TCP connection: `TCP_CONNTRACK_TIME_WAIT` and `_CLOSE`.
 const CLOSED_TCP_STATES: [u8; 2] = [7, 8];
 
 /// An entry of the connection tracking table.
@@ -38,8 +40,8 @@ pub struct ConntrackEntry {
     pub translated: (SocketAddr, SocketAddr),
     /// Whether this is a closed TCP connection.
     pub is_closed: bool,
-    /// The kernel's message. It has the entry's ID, so it never matches a later connection with the
-    /// same ports.
+    /// The netlink message that described the entry; it is sent back to delete the entry. It
+    /// contains the entry's ID, so it never matches a later connection with the same ports.
     message: Vec<u8>,
 }
 
@@ -61,7 +63,7 @@ impl ConntrackEntry {
     /// Deletes the entry, and with it the NAT mapping. A TCP client's next packet gets a reset; a
     /// UDP client's next packet is translated afresh.
     pub fn delete(&self) {
-        // The entry may have expired.
+        // Ignore errors, as the entry may already have expired.
         let _ = exchange(
             NETLINK_NETFILTER,
             (DELETE_ENTRY_MESSAGE_TYPE, NLM_F_ACK),
@@ -72,7 +74,7 @@ impl ConntrackEntry {
 
     fn parse(message: &[u8]) -> Option<Self> {
         let attributes = AttributeReader::new(message.get(NFGENMSG_BYTES..)?);
-        // `CTA_PROTOINFO_TCP` and its `_STATE`.
+        // Read the TCP state: `CTA_PROTOINFO_TCP` (1), and in it `CTA_PROTOINFO_TCP_STATE` (1).
         let tcp = attributes
             .get_nested(CTA_PROTOINFO)
             .and_then(|info| info.get_nested(1));
@@ -80,7 +82,7 @@ impl ConntrackEntry {
         let original = attributes.get_nested(CTA_TUPLE_ORIG)?;
         let (server, client) = parse_address_tuple(&attributes.get_nested(CTA_TUPLE_REPLY)?)?;
         Some(Self {
-            // `CTA_TUPLE_PROTO` and its `CTA_PROTO_NUM`.
+            // Read the protocol number: `CTA_TUPLE_PROTO` (2), and in it `CTA_PROTO_NUM` (1).
             protocol: *original.get_nested(2)?.get_bytes(1)?.first()?,
             original: parse_address_tuple(&original)?,
             translated: (client, server),
@@ -131,7 +133,8 @@ pub fn is_loopback_untracked(ip: IpAddr) -> bool {
     matches!(deleted, Err(NetlinkError::Refused(error)) if error.kind() == io::ErrorKind::NotFound)
 }
 
-/// Source and destination in `CTA_TUPLE_IP` and `CTA_TUPLE_PROTO`.
+/// Parses the source and destination of a conntrack tuple from its attributes `CTA_TUPLE_IP` and
+/// `CTA_TUPLE_PROTO`.
 fn parse_address_tuple(attributes: &AttributeReader<'_>) -> Option<(SocketAddr, SocketAddr)> {
     let (ips, ports) = (attributes.get_nested(1)?, attributes.get_nested(2)?);
     let address = |ipv4, ipv6, port| {

@@ -6,12 +6,12 @@ use crate::linux::netlink::attributes::AttributeWriter;
 /// The first of the 16 registers of four bytes. A longer value also occupies the following ones.
 pub const FIRST_REGISTER: u32 = 8;
 
-/// Keys of `meta`: packet properties.
+/// Packet properties that the `meta` expression can load.
 pub const META_FAMILY: u32 = 15;
 pub const META_PROTOCOL: u32 = 16;
 pub const META_INPUT_KIND: u32 = 26;
 
-/// Base of a payload offset.
+/// The packet headers to which a `payload` expression's offset can be relative.
 pub const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 pub const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
 
@@ -20,7 +20,7 @@ pub const TCP_FLAGS_OFFSET: u32 = 13;
 pub const TCP_FLAG_SYN: u8 = 0x02;
 pub const TCP_FLAG_ACK: u8 = 0x10;
 
-/// `NFT_CMP_EQ`.
+/// The equality operator of the `cmp` expression.
 const NFT_CMP_EQ: u32 = 0;
 
 const NFTA_LIST_ELEM: u16 = 1;
@@ -78,19 +78,19 @@ impl ExpressionWriter<'_, '_> {
         )
     }
 
-    /// Continues if the packet is for a socket that listens at all addresses.
+    /// Appends a condition: the packet's destination socket is bound to the wildcard address.
     pub fn is_for_wildcard_socket(&mut self) -> &mut Self {
         self.add("socket", |attributes| {
-            // `NFT_SOCKET_WILDCARD`.
+            // Key 2 is `NFT_SOCKET_WILDCARD`.
             attributes.put_u32(1, 2);
             attributes.put_u32(2, FIRST_REGISTER);
         })
         .equals(&[1])
     }
 
-    /// Looks up the packet's socket at the address in the registers, and continues only if that is
-    /// a transparent socket. As a side effect in either case, a SYN that has a listener removes an
-    /// earlier connection's TIME_WAIT socket.
+    /// Appends a `tproxy` expression. It looks up the packet's socket at the address in the
+    /// registers, and matches only if that socket is transparent. Whether or not it matches, a SYN
+    /// that has a listener removes an earlier connection's TIME_WAIT socket.
     pub fn tproxy(&mut self, family: u8) -> &mut Self {
         self.add("tproxy", |attributes| {
             attributes.put_u32(1, family.into());
@@ -98,13 +98,13 @@ impl ExpressionWriter<'_, '_> {
         })
     }
 
-    /// Drops a TCP packet, and answers it with a reset.
+    /// Appends an action that drops a TCP packet and replies with a reset.
     pub fn reject_with_reset(&mut self) -> &mut Self {
-        // `NFT_REJECT_TCP_RST`.
+        // Type 1 is `NFT_REJECT_TCP_RST`.
         self.add("reject", |attributes| attributes.put_u32(1, 1))
     }
 
-    /// Continues if the registers have this value.
+    /// Appends a condition: the value loaded into the registers equals `value`.
     pub fn equals(&mut self, value: &[u8]) -> &mut Self {
         self.add("cmp", |attributes| {
             attributes.put_u32(1, FIRST_REGISTER);
@@ -113,7 +113,7 @@ impl ExpressionWriter<'_, '_> {
         })
     }
 
-    /// Continues if the byte in the register has these bits.
+    /// Appends a condition: all of `bits` are set in the byte loaded into the first register.
     pub fn has_bits(&mut self, bits: u8) -> &mut Self {
         self.add("bitwise", |attributes| {
             attributes.put_u32(1, FIRST_REGISTER);
@@ -125,7 +125,7 @@ impl ExpressionWriter<'_, '_> {
         .equals(&[bits])
     }
 
-    /// Continues if the set contains the value in the registers.
+    /// Appends a condition: the named set contains the value loaded into the registers.
     pub fn is_in_set(&mut self, set: &str) -> &mut Self {
         self.add("lookup", |attributes| {
             attributes.put_string(1, set);
@@ -133,7 +133,7 @@ impl ExpressionWriter<'_, '_> {
         })
     }
 
-    /// Loads the value that a map has for the key in the registers.
+    /// Appends a lookup that replaces the key in the registers with its value in the named map.
     pub fn map_lookup(&mut self, map: &str) -> &mut Self {
         self.add("lookup", |attributes| {
             attributes.put_string(1, map);

@@ -22,7 +22,7 @@ const RECEIVE_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum attempts for a dump that is interrupted by changes.
 const DUMP_ATTEMPTS_MAX: usize = 16;
 
-/// `NLM_F_DUMP_INTR` and `NLM_F_ACK_TLVS`.
+/// Response flags: a change interrupted the dump; the acknowledgement has extended attributes.
 const NLM_F_DUMP_INTR: u16 = 0x10;
 const NLM_F_ACK_TLVS: u16 = 0x200;
 
@@ -35,7 +35,7 @@ pub enum NftError {
     /// The kernel rejected the request. Nothing of the batch was applied.
     #[error("the kernel refuses: {error}{reason}")]
     Refused {
-        /// The first error.
+        /// The first error that the kernel returned for the request or batch.
         error: io::Error,
         /// Extended error message from the kernel, if any.
         reason: String,
@@ -85,7 +85,7 @@ impl NftConnection {
         })
     }
 
-    /// A new batch.
+    /// Creates an empty batch that starts at this connection's next sequence number.
     pub fn new_batch(&self) -> Batch {
         Batch::new(self.sequence)
     }

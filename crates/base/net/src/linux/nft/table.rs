@@ -24,7 +24,7 @@ const TYPE_IPV6: u32 = 8;
 const TYPE_PROTOCOL: u32 = 12;
 const TYPE_PORT: u32 = 13;
 const CONCAT_TYPE_SHIFT_BITS: u32 = 6;
-/// `NFT_SET_MAP`.
+/// Flag that makes a set a map.
 const NFT_SET_MAP: u32 = 0x8;
 
 /// Data type and length of the keys or values of a set.
@@ -32,7 +32,8 @@ pub type DataType = (u32, u32);
 pub const PROTOCOL_AND_PORT_TYPE: DataType =
     (TYPE_PROTOCOL << CONCAT_TYPE_SHIFT_BITS | TYPE_PORT, 8);
 
-/// Keys with their values, as they are in the kernel's registers. Elements of sets have no value.
+/// The elements of an nf_tables map or set: keys and values in register layout. In a set, the
+/// values are empty.
 pub type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Chain, handle and comment of each rule, as the kernel encodes them.
@@ -78,7 +79,8 @@ impl Ruleset {
         }
     }
 
-    /// Continues a rule for packets of a transport protocol to the bind address.
+    /// Appends the conditions that match packets with this transport `protocol` whose destination
+    /// is the bind address.
     pub fn match_bind_address(&self, protocol: u8, rule: &mut ExpressionWriter<'_, '_>) {
         let (offset, length) = self.destination_field();
         rule.load_meta(META_FAMILY).equals(&[self.family()]);
@@ -174,13 +176,13 @@ pub fn remove_table(name: &str) -> Result<(), NftError> {
     nft.commit(batch)
 }
 
-/// Port in register layout.
+/// Encodes a port as nf_tables stores it in a register: big-endian, padded to four bytes.
 fn port_key(port: u16) -> [u8; 4] {
     let [high, low] = port.to_be_bytes();
     [high, low, 0, 0]
 }
 
-/// Key of the type [`PROTOCOL_AND_PORT_TYPE`].
+/// Encodes a set key of the type [`PROTOCOL_AND_PORT_TYPE`].
 pub fn protocol_and_port_key(protocol: u8, port: u16) -> Vec<u8> {
     [[protocol, 0, 0, 0], port_key(port)].concat()
 }
