@@ -15,13 +15,13 @@ use proxy::plane::{Plane, PlaneRunner};
 /// The combination of data planes that a host runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DataPlaneKind {
-    /// The built-in proxy alone.
+    /// The built-in proxy serves all ports.
     Builtin,
-    /// The kernel, and the built-in proxy for the clients that the kernel does not redirect.
+    /// BPF programs in the kernel redirect clients; the built-in proxy serves the rest.
     Kernel,
-    /// HAProxy, and the built-in proxy for the ports that it cannot serve.
+    /// HAProxy serves the ports that it can; the built-in proxy serves the rest.
     Haproxy,
-    /// Envoy, and the built-in proxy for the ports that it cannot serve.
+    /// Envoy serves the ports that it can; the built-in proxy serves the rest.
     Envoy,
     /// No data plane.
     None,
@@ -41,7 +41,7 @@ pub enum BuiltinPorts {
 }
 
 impl BuiltinPorts {
-    /// Returns the routes of the built-in proxy.
+    /// Returns the subset of `routes` that the built-in proxy serves.
     pub fn select_routes(self, routes: &Routes) -> Routes {
         match self {
             Self::All => routes.clone(),
@@ -68,7 +68,7 @@ pub struct DataPlaneSetup<'a> {
     pub planes: &'a PlaneRunner,
     /// Tasks that the agent awaits on shutdown.
     pub tasks: &'a TaskTracker,
-    /// Address of the services.
+    /// The bind address: the IP address at which clients on this host reach services.
     pub bind: IpAddr,
     /// Gossip port of the agent. It distinguishes agents in one network namespace.
     pub gossip_port: u16,
@@ -78,7 +78,7 @@ pub struct DataPlaneSetup<'a> {
     pub control_group: Option<PathBuf>,
     /// Settings of HAProxy.
     pub haproxy: HaproxyConfig,
-    /// Source of Envoy's counters.
+    /// Client for Envoy's admin interface, from which its counters are read.
     pub envoy_admin: envoy::AdminClient,
 }
 
@@ -119,7 +119,7 @@ impl DataPlaneKind {
         }
     }
 
-    /// Ports of the built-in proxy, which the agent starts.
+    /// Returns which ports the built-in proxy serves with this kind of data plane.
     pub fn builtin_ports(self) -> BuiltinPorts {
         match self {
             Self::Builtin | Self::Kernel => BuiltinPorts::All,

@@ -53,7 +53,8 @@ struct RefusedConnectionCounter(Mutex<RefusedConnectionCounts>);
 #[derive(Debug, Default)]
 struct RefusedConnectionCounts {
     ports: BTreeMap<PortKey, ClosedPort>,
-    /// Refused connections since the last reading, by service and client, the oldest first.
+    /// Refused connections since the last read, keyed by service and client address. Each list is
+    /// ordered oldest first.
     refusals: BTreeMap<(String, Option<IpAddr>), Vec<SourceCallCounts>>,
     entries: usize,
 }
@@ -62,9 +63,10 @@ struct RefusedConnectionCounts {
 struct ClosedPort {
     service: String,
     unit: Unit,
+    /// Whether the raw socket watches this port for SYNs.
     is_observed: bool,
-    /// Version of the first routes that lack this port. A data plane with older routes may still
-    /// serve it.
+    /// The routes version in which this port first had no route. A data plane on an older version
+    /// may still serve the port.
     since_routes: u64,
 }
 
@@ -105,7 +107,7 @@ pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
                 }
                 continue;
             }
-            // The socket is opened again below.
+            // Drop the failed raw socket; it is reopened below.
             Some(Err(_)) => requests = None,
             None => {}
         }

@@ -18,9 +18,9 @@ pub struct Bootstrap {
     pub node: String,
     /// Name of the sidecar gossip cluster; for display only.
     pub cluster_name: String,
-    /// Port of the xDS server.
+    /// Port of the agent's xDS server on 127.0.0.1.
     pub port: u16,
-    /// Whether Envoy requests the state of the world instead of deltas.
+    /// Whether Envoy uses the state-of-the-world xDS protocol instead of the delta protocol.
     pub sotw: bool,
     /// Address of Envoy's administration interface; `None` disables it.
     pub admin: Option<SocketAddr>,

@@ -21,7 +21,8 @@ use super::{
 };
 use proxy::calls::{CallSample, CounterDeltas, SourceCallCounts, UndetectableErrors, Unit};
 
-/// Selects the statistics of the agent's clusters that [`Stats::take_calls`] reads.
+/// Regular expression for the names of the Envoy cluster statistics that [`Stats::take_calls`]
+/// reads.
 const STAT_NAME_REGEX: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
 
 /// Counter values at the last reading, keyed by name and, for histogram buckets, by latency.
@@ -78,8 +79,8 @@ pub(super) fn stats_path(with_buckets: bool) -> String {
 }
 
 impl Stats {
-    /// Returns the calls since the `last` reading, with the `outcomes` at the endpoints if those
-    /// could be read.
+    /// Returns the calls since the `last` reading, and updates `last`. `outcomes` adds the
+    /// per-endpoint results, if Envoy's `/clusters` could be read.
     pub(super) fn take_calls(
         self,
         last: &mut LastStats,
@@ -216,7 +217,8 @@ impl Bucket {
     }
 }
 
-/// Returns the cluster and the end of a name such as `cluster.web_80_grpc.upstream_rq_5xx`.
+/// Splits a stat name such as `cluster.web_80_grpc.upstream_rq_5xx` into its cluster
+/// (`web_80_grpc`) and statistic (`rq_5xx`).
 fn split_stat_name(name: &str) -> Option<(&str, &str)> {
     name.strip_prefix("cluster.")?.rsplit_once(".upstream_")
 }

@@ -11,7 +11,7 @@ use catalog::{Service, Snapshot, Status};
 use super::names::ServiceKey;
 use routes::{self, Endpoint};
 
-/// Draining instances of the newest snapshot.
+/// The endpoints of the draining instances in the newest catalog snapshot, by service and port.
 #[derive(Debug, Default)]
 pub(super) struct DrainingEndpoints {
     seen: Option<Arc<Snapshot>>,

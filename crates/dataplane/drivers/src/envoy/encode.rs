@@ -50,7 +50,7 @@ const KEEPALIVE_SECS: (u32, u32, u32) = (10, 3, 4);
 /// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged. An instance that stops reading
 /// for this long is also treated as lost.
 const UNACKED_DATA_TIMEOUT: Duration = Duration::from_secs(25);
-/// `IPPROTO_TCP` and `TCP_USER_TIMEOUT` of Linux.
+/// Level and name of the socket option: Linux's `IPPROTO_TCP` and `TCP_USER_TIMEOUT`.
 const USER_TIMEOUT_SOCKOPT: (i64, i64) = (6, 18);
 
 pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSettings) -> Vec<u8> {
@@ -61,7 +61,7 @@ pub(super) fn cluster(name: &str, is_grpc: bool, service_settings: &ServiceSetti
         }),
     };
     let max_requests = service_settings.max_requests_per_connection;
-    // HTTP/1.1 is Envoy's default without options.
+    // Omit the protocol options if possible; Envoy then uses HTTP/1.1.
     let options = (is_grpc || max_requests.is_some()).then(|| http_options(is_grpc, max_requests));
     Cluster {
         name: name.to_owned(),
@@ -164,7 +164,8 @@ fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetect
     })
 }
 
-/// Share of an address in a service's traffic.
+/// How Envoy load-balances to one endpoint: its weight, and whether it is draining or a failover
+/// target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct EndpointShare {
     pub(super) weight: u32,
@@ -314,7 +315,7 @@ fn connection_manager(
             typed_config: Some(pack_as::<Router>(Empty {})),
         }],
         route_config: Some(routes),
-        // By default, nginx's `proxy_pass` speaks HTTP/1.0.
+        // Accept HTTP/1.0, which nginx's `proxy_pass` sends by default.
         http_protocol_options: (form == ListenerEncoding::Current).then(|| Http1ProtocolOptions {
             accept_http_10: true,
             // `Host` is optional in HTTP/1.0, but Envoy needs one.

@@ -46,7 +46,7 @@ use self::{resources::ResourceBuilder, server::XdsServer, service_settings::Sett
 pub use proxy::plane::status::envoy::{EnvoyStatus, RejectedStatus, StreamStatus};
 use proxy::plane::{NextCheck, Plane, PlaneDetail, Report};
 
-/// Time within which an Envoy that starts together with the agent connects.
+/// How long after startup Envoy may take to connect before a problem is reported.
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Interval between lookups of a host name.
 const DNS_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
@@ -58,14 +58,14 @@ const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Settings {
     /// Name of this agent's host. Every Envoy is served, regardless of its node ID.
     pub node: String,
-    /// Port on 127.0.0.1.
+    /// Port on which the xDS server listens, at 127.0.0.1.
     pub port: u16,
-    /// Address of the listeners.
+    /// IP address to which Envoy binds its service listeners.
     pub bind: IpAddr,
     /// If set, each endpoint uses the address that this resolver returns for its host name, instead
     /// of the address in its catalog record.
     pub hostnames: Option<Resolver>,
-    /// File with the settings of services.
+    /// Path of the file with per-service Envoy settings (`SIDECAR_ENVOY_SETTINGS_FILE`).
     pub settings_file: Option<PathBuf>,
     /// Whether Envoy is this host's main data plane, so that one must connect.
     pub is_needed: bool,
@@ -92,7 +92,7 @@ pub struct EnvoyPlane {
 }
 
 impl EnvoyPlane {
-    /// Creates the data plane. Its server listens from the first check on.
+    /// Creates the data plane. The xDS port is opened later, by the first periodic check.
     pub fn new(settings: Settings) -> Self {
         Self {
             server: XdsServer::new((Ipv4Addr::LOCALHOST, settings.port).into(), settings.node),
@@ -109,7 +109,7 @@ impl EnvoyPlane {
         }
     }
 
-    /// Applies the settings of services if their file has changed. Returns whether resources have
+    /// Reloads the per-service settings if their file has changed. Returns whether any xDS resource
     /// changed.
     async fn read_settings(&mut self) -> bool {
         let Some(file) = &mut self.settings_file else {

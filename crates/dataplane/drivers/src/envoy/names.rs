@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use routes::{Route, Routes};
 
-/// A service at a ServicePort.
+/// A ServicePort and the name of a service that uses it.
 pub(super) type ServiceKey = (u16, String);
 
-/// End of the names of resources for gRPC requests. All other names end with a ServicePort.
+/// Name suffix of the xDS resources for gRPC requests. All other names end with a ServicePort.
 const GRPC_SUFFIX: &str = ":grpc";
 
 /// Returns the name of the cluster for the gRPC requests of a listener.

@@ -24,7 +24,7 @@ use proxy::calls::{InstanceCallCounts, InstanceName, counter_increase};
 pub(super) struct EndpointCounts {
     pub(super) connections: u64,
     pub(super) failed_connects: u64,
-    /// Requests that were sent.
+    /// Number of requests that Envoy sent to the endpoint.
     pub(super) requests: u64,
     pub(super) active: u64,
     pub(super) successes: u64,
@@ -35,7 +35,7 @@ pub(super) struct EndpointCounts {
 /// Counters by cluster and address.
 pub(super) type CountsByEndpoint = HashMap<(String, SocketAddr), EndpointCounts>;
 
-/// Outcomes since the last reading.
+/// Call results since Envoy's endpoint counters were last read, by port and by instance.
 #[derive(Debug, Default)]
 pub(super) struct Outcomes {
     pub(super) by_port: BTreeMap<u16, PortOutcome>,
@@ -49,7 +49,7 @@ pub(super) struct PortOutcome {
     pub(super) grpc_errors: u64,
 }
 
-/// State of the last reading.
+/// Envoy's per-endpoint counters at the last read, from which the increases are computed.
 #[derive(Debug, Default)]
 pub(super) struct LastEndpointCounts {
     /// Each endpoint's counters, and how many abandoned requests were already reported. `None`

@@ -46,7 +46,7 @@ const CHANGE_SETS_MAX: usize = 64;
 /// Type of resource, in the order in which new ones are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum ResourceType {
-    /// `Cluster`: a service.
+    /// Envoy's `Cluster`: how to connect to a service's instances.
     #[default]
     Cluster,
     /// `ClusterLoadAssignment`: the endpoints of the service.
@@ -93,11 +93,12 @@ impl ResourceType {
 /// An encoded resource.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Resource {
-    /// `<service>:<ServicePort>`, followed by `:grpc` if it is for gRPC requests only.
+    /// The resource's name: `<service>:<ServicePort>`, followed by `:grpc` if it is for gRPC
+    /// requests only.
     pub name: Arc<str>,
-    /// Hash of `encoded`, 16 hexadecimal digits.
+    /// The resource's xDS version: a hash of `encoded`, as 16 hexadecimal digits.
     pub version: String,
-    /// The message, without its type URL.
+    /// The serialised protobuf message, without its type URL.
     pub encoded: Vec<u8>,
     /// Legacy encodings of this resource from earlier releases, where they differ. An Envoy that
     /// already has one of them keeps it.
@@ -205,7 +206,7 @@ impl Resources {
 struct ResourceSet {
     has_cluster: bool,
     has_grpc: bool,
-    /// Mode of its listener, if it has one.
+    /// Proxy mode of the Envoy listener; `None` if there is no listener.
     listener: Option<ProxyMode>,
 }
 
@@ -230,7 +231,7 @@ pub struct ResourceBuilder {
     routes: Arc<Routes>,
     draining: DrainingEndpoints,
     service_settings: Arc<SettingsByService>,
-    /// Addresses of hosts, in hostname mode.
+    /// Resolved address of each host name. Empty unless `ENVOY_USE_HOSTNAMES` is set.
     hosts: Arc<HashMap<String, IpAddr>>,
     /// The set of resources of each service and port that has any.
     resource_sets: HashMap<ServiceKey, ResourceSet>,
@@ -387,8 +388,8 @@ impl ResourceBuilder {
                 },
                 |route| route.mode != ProxyMode::Tcp,
             );
-        // Without an available endpoint, Envoy answers requests with 503, and connections are
-        // refused.
+        // If no endpoint is available, keep an HTTP listener, so that Envoy responds with 503.
+        // Remove a TCP listener, so that connections are refused.
         let has_listener = |mode: &ProxyMode| {
             has_cluster
                 && (*mode != ProxyMode::Tcp || endpoints.values().any(|share| !share.is_draining))

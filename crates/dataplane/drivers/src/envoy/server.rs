@@ -49,7 +49,8 @@ const RESPONSE_QUEUE_CAPACITY: usize = 8;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Resources shared by all streams. `None` until routing begins.
+/// Channel on which all xDS streams receive the current resources. It holds `None` until the first
+/// resources are published.
 pub(super) type ResourcesReceiver = watch::Receiver<Option<Arc<Resources>>>;
 
 /// The xDS server. Its port and its streams close when it is dropped.
@@ -112,7 +113,7 @@ impl XdsServer {
         self.task = Some(AbortOnDropHandle::new(sys::task::spawn(server)));
     }
 
-    /// Offers the resources of these routes to all streams.
+    /// Publishes `resources`, built from version `routes` of the routes, to all xDS streams.
     pub(super) fn publish(&self, routes: u64, resources: &Resources) {
         if self.status.set_latest(routes, resources) {
             debug!(number = resources.number, "resources for Envoy");
@@ -175,7 +176,7 @@ impl XdsService {
     }
 }
 
-/// An open stream.
+/// An open xDS stream to one Envoy.
 struct XdsStream {
     number: u64,
     /// Name of this agent's host.

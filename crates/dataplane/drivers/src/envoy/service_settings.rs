@@ -62,7 +62,7 @@ pub struct OutlierSettings {
     pub consecutive_5xx: Option<u32>,
     /// Consecutive 502, 503 or 504 responses before an ejection. Default: they count as 5xx only.
     pub consecutive_gateway_failure: Option<u32>,
-    /// Interval between checks. Default: 10 s.
+    /// Interval between Envoy's outlier analyses. Default: 10 s.
     #[serde(default, deserialize_with = "duration")]
     pub interval: Option<Duration>,
     /// Duration of the first ejection. Default: 30 s.
@@ -102,7 +102,7 @@ impl SettingsByService {
                     "service {service:?}: max_ejection_percent is more than 100"
                 ));
             }
-            // Envoy would reject the cluster.
+            // Reject zero for these durations, as Envoy would reject the whole cluster.
             for (key, time) in [
                 ("connect_timeout", settings.connect_timeout),
                 ("interval", detection.interval),
@@ -123,7 +123,7 @@ impl SettingsByService {
     }
 }
 
-/// File with the settings of services.
+/// The file with per-service Envoy settings, reread when it changes.
 #[derive(Debug)]
 pub(super) struct SettingsFile {
     path: PathBuf,

@@ -38,7 +38,8 @@ struct StatusState {
     /// Versions of the newest routes, and of the resources built from them.
     newest: Option<(u64, u64)>,
     streams: BTreeMap<u64, StreamState>,
-    /// The last routes that all connected Envoys had applied.
+    /// The latest routes version that all connected Envoys have applied, with the ports that they
+    /// rejected.
     served: ServedRoutes,
     next: u64,
 }
@@ -56,7 +57,8 @@ impl SharedStatus {
         sys::lock(&self.content)
     }
 
-    /// Returns the routes that all connected Envoys have.
+    /// Returns the latest routes version that all connected Envoys have applied, with the ports
+    /// that they rejected.
     pub(super) fn served_routes(&self) -> ServedRoutes {
         let content = &mut *self.lock();
         let (served, streams) = (&mut content.served, content.streams.values());

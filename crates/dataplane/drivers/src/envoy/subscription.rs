@@ -68,8 +68,8 @@ pub struct Request {
     /// Names and versions of the resources that the client already has. Only in the first request
     /// of the delta protocol.
     pub initial: Vec<(String, String)>,
-    /// [`Response::api_version`] of the last response that the client has accepted.
-    /// State-of-the-world protocol only.
+    /// [`Response::version`] of the last response that the client has accepted. State-of-the-world
+    /// protocol only.
     pub version: String,
 }
 
@@ -107,7 +107,8 @@ pub struct Rejection {
 #[derive(Debug)]
 pub struct Subscription {
     protocol: Protocol,
-    /// The resources to serve; `None` until routing begins. No responses are sent before that.
+    /// The resources to serve; `None` until the agent has computed its first routes. No responses
+    /// are sent before that.
     resources: Option<Arc<Resources>>,
     kinds: [TypeState; 3],
     nonces: u64,
@@ -496,7 +497,7 @@ impl Subscription {
     }
 }
 
-/// Returns the [`Response::api_version`] for these resources, which are ordered by name.
+/// Returns the [`Response::version`] for these resources, which are ordered by name.
 fn version_of<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>) -> String {
     let mut hash = Xxh3::new();
     for resource in resources {

@@ -34,14 +34,14 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of an admin response, in bytes. It allows 1.5 KiB for each of 10,000 endpoints,
 /// each listed twice (in the HTTP and the gRPC cluster).
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
-/// Sum of the response time histogram, in milliseconds.
+/// Name of Envoy's Prometheus metric for a cluster's total response time, in milliseconds.
 const RESPONSE_TIME_METRIC: &str = "envoy_cluster_upstream_rq_time_sum";
 
 /// Client for the admin interface of an Envoy on this host, whichever discovery API configures that
 /// Envoy.
 #[derive(Debug)]
 pub struct AdminClient {
-    /// `host:port`; `None` if there is no such interface.
+    /// The `host:port` of Envoy's admin interface; `None` if it has none.
     address: Option<String>,
     client: HttpClient,
     last_stats: Mutex<LastStats>,
@@ -135,7 +135,8 @@ impl Counters for AdminClient {
 }
 
 impl AdminClient {
-    /// Creates a reader of the interface at `host:port`; `None` if Envoy has none.
+    /// Creates a client for the admin interface at `address` (`host:port`), which is `None` if
+    /// Envoy has no such interface.
     pub fn new(address: Option<String>, client: HttpClient) -> Self {
         Self {
             address,

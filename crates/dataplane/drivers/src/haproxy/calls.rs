@@ -29,7 +29,7 @@ const ABORT_ON_CLOSE_MIN_VERSION: (u32, u32) = (3, 3);
 /// Turns HAProxy's cumulative counters into calls since the last reading.
 #[derive(Debug)]
 pub(super) struct CallTracker {
-    /// Process ID and uptime of the process that was read.
+    /// PID and uptime of the HAProxy process whose counters were last read.
     process: Option<(u32, Duration)>,
     read_at: Instant,
     /// In runtime mode, the ServicePort that each pool (pre-allocated backend) serves.
@@ -108,8 +108,8 @@ impl CallStats {
 }
 
 impl ProxyCounts {
-    /// Returns total and errors since the `earlier` counts, and adds those of the servers to the
-    /// `instances`.
+    /// Returns the numbers of calls and errors since the `earlier` counts. Also adds each server's
+    /// share to its entry in `instances`.
     fn since(
         &self,
         earlier: &Self,

@@ -38,7 +38,8 @@ const STATS_PORT_COUNT: usize = 1;
 /// Oldest HAProxy version that can configure TCP keepalive times.
 const KEEPALIVE_TIMES_MIN_VERSION: (u32, u32) = (2, 3);
 
-/// State of classic mode.
+/// Controls HAProxy in classic mode: renders a configuration file and reloads HAProxy on each
+/// change.
 #[derive(Debug, Default)]
 pub(super) struct ClassicMode {
     /// Configuration that HAProxy runs, rendered with a fixed time for comparison.
@@ -49,6 +50,7 @@ pub(super) struct ClassicMode {
     template: Option<FileFingerprint>,
     omissions: Reporter,
     has_keepalive_times: bool,
+    /// Earliest time of the next reload.
     hold_down_end: Option<Instant>,
 }
 
@@ -76,8 +78,8 @@ impl ClassicMode {
         if self.applied.is_none() {
             self.prepare(&haproxy.process).await;
         }
-        // Skip the ramp-up of recovering nearby instances: a reload for each step would cost more
-        // than it helps.
+        // Give recovering instances their final weight at once: reloading HAProxy for each step of
+        // the gradual ramp-up would cost more than it helps.
         let routes = without_self_loops(&view.routes.with_final_weights(), haproxy.bind);
         let catalog = TemplateCatalog::new(&view.catalog, &routes);
         self.report_omissions(&catalog);

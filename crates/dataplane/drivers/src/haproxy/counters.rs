@@ -30,12 +30,13 @@ const RELOAD_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of pools (pre-allocated backends) to query one by one. HAProxy 2.6 needs 0.16 ms
 /// for one pool, and 12 ms to list all of the default 1,536, used or not.
 const PER_POOL_QUERIES_MAX: usize = 64;
-/// Selects the frontends, backends and servers (types 1, 2 and 4) of all proxies.
+/// HAProxy command that lists the frontends, backends and servers (types 1, 2 and 4) of all
+/// proxies.
 const SHOW_PROXY_STATS: &str = "show stat -1 7 -1";
-/// Selects all servers (type 4, ID -1) of all proxies (ID -1).
+/// HAProxy command that lists all servers (type 4, ID -1) of all proxies (ID -1).
 const SHOW_SERVER_STATS: &str = "show stat -1 4 -1";
 
-/// Reader of the counters.
+/// Reads traffic and call counters from HAProxy's admin socket.
 #[derive(Debug, Default)]
 pub(super) struct HaproxyCounters {
     socket: PathBuf,

@@ -23,7 +23,7 @@ use catalog::{ProxyMode, Service, Snapshot};
 
 use routes::Routes;
 
-/// Cluster data for templates.
+/// The services and instances that HAProxy configuration templates see.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct TemplateCatalog {
     /// Services by name, each with at least one instance.
@@ -34,21 +34,22 @@ pub(super) struct TemplateCatalog {
     pub(super) omitted: Vec<OmittedInstance>,
 }
 
-/// A service in templates.
+/// A service as HAProxy configuration templates see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TemplateService {
-    /// Traffic mode.
+    /// Proxy mode of the service: `http`, `ws` or `tcp`.
     pub(super) mode: ProxyMode,
-    /// Real port of the first instance by ServicePort; empty for a service that is not proxied.
+    /// Maps each ServicePort to the port on which the first instance serves it. Empty for a service
+    /// that is not proxied.
     pub(super) ports: BTreeMap<u16, u16>,
     /// The service's instances, ordered by host and ID. Never empty.
     pub(super) instances: Vec<TemplateInstance>,
 }
 
-/// An instance in templates.
+/// An instance as HAProxy configuration templates see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TemplateInstance {
-    /// The record, with sanitized text.
+    /// The instance's catalog record, with its text fields sanitized for HAProxy's configuration.
     pub(super) record: Service,
     /// Addresses of the instance, by ServicePort.
     pub(super) routed: BTreeMap<u16, SocketAddr>,
@@ -74,7 +75,7 @@ pub(super) enum OmissionReason {
     PortsDiffer {
         /// ServicePorts of the instance.
         has: Vec<u16>,
-        /// ServicePorts of the oldest instance.
+        /// ServicePorts of the service, as defined by its oldest routed instance.
         service_has: Vec<u16>,
     },
     /// The ProxyMode is unknown.
@@ -103,7 +104,7 @@ impl fmt::Display for OmissionReason {
     }
 }
 
-/// The ServicePorts of an instance.
+/// The addresses and weight that an instance has in the routes.
 #[derive(Debug, Default)]
 struct RoutedInstance {
     /// The first address for each ServicePort.

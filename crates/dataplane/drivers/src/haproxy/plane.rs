@@ -48,8 +48,8 @@ enum Mode {
 }
 
 impl HaproxyPlane {
-    /// Creates the data plane for the address `bind`. The `reserved` ports are those of this
-    /// process itself.
+    /// Creates the data plane for the address `bind`. `reserved` lists the agent's own ports, which
+    /// HAProxy must not bind.
     pub fn new(
         config: HaproxyConfig,
         bind: IpAddr,

@@ -6,7 +6,7 @@ use std::{net::IpAddr, sync::Arc};
 use super::{HaproxyStatus, counters::HaproxyCounters, process::HaproxyProcess};
 use proxy::plane::ServedRoutes;
 
-/// State of HAProxy that a mode works on.
+/// The HAProxy process handle, status and counters, which both classic and runtime mode use.
 #[derive(Debug)]
 pub(super) struct HaproxyContext {
     pub(super) process: HaproxyProcess,
@@ -17,10 +17,10 @@ pub(super) struct HaproxyContext {
     pub(super) counters: Arc<HaproxyCounters>,
 }
 
-/// Scope of a reconciliation.
+/// Whether to apply only a change to HAProxy, or to check its whole state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReconcileScope {
-    /// Apply a changed view.
+    /// Apply a change of the routes or the catalog.
     Change,
     /// Check and repair HAProxy's whole state.
     Whole,

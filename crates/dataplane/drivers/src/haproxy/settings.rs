@@ -11,46 +11,51 @@ pub enum HaproxyMode {
     Runtime,
 }
 
-/// Number of server pools that runtime mode keeps ready.
+/// Numbers of pools (empty backends) that HAProxy pre-allocates in runtime mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HaproxyPools {
-    /// Pools for services in mode http or ws.
+    /// Number of pools for services in `http` or `ws` mode.
     pub http: u16,
-    /// Pools for services in mode tcp.
+    /// Number of pools for services in `tcp` mode.
     pub tcp: u16,
 }
 
-/// Settings of the HAProxy data plane. Each field has the meaning of the environment variable in
-/// its comment.
+/// Settings of the HAProxy data plane, from environment variables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HaproxyConfig {
-    /// `SIDECAR_HAPROXY_MODE`, or derived from the other settings.
+    /// How HAProxy is controlled (`SIDECAR_HAPROXY_MODE`). If unset, it is derived from the other
+    /// settings.
     pub mode: HaproxyMode,
-    /// `HAPROXY_TEMPLATE_FILE`; `None` means the built-in template.
+    /// Template for the configuration in classic mode (`HAPROXY_TEMPLATE_FILE`); `None` for the
+    /// built-in one.
     pub template_file: Option<PathBuf>,
-    /// `HAPROXY_CONFIG_FILE`.
+    /// Where classic mode writes HAProxy's configuration (`HAPROXY_CONFIG_FILE`).
     pub config_file: PathBuf,
-    /// `HAPROXY_PID_FILE`.
+    /// HAProxy's pid file in classic mode (`HAPROXY_PID_FILE`).
     pub pid_file: PathBuf,
-    /// `HAPROXY_RELOAD_COMMAND`; `None` means the built-in command.
+    /// Shell command that starts or reloads HAProxy (`HAPROXY_RELOAD_COMMAND`); `None` to run the
+    /// binary directly.
     pub reload_command: Option<String>,
-    /// `HAPROXY_VERIFY_COMMAND`; `None` means the built-in command.
+    /// Shell command that checks a new configuration (`HAPROXY_VERIFY_COMMAND`); `None` to run the
+    /// binary directly.
     pub verify_command: Option<String>,
-    /// `HAPROXY_USER`; may be empty.
+    /// User that HAProxy switches to (`HAPROXY_USER`); may be empty.
     pub user: String,
-    /// `HAPROXY_GROUP`; may be empty.
+    /// Group that HAProxy switches to (`HAPROXY_GROUP`); may be empty.
     pub group: String,
-    /// `HAPROXY_USE_HOSTNAMES`.
+    /// Whether templates get the instances' host names instead of their IP addresses
+    /// (`HAPROXY_USE_HOSTNAMES`).
     pub use_hostnames: bool,
-    /// `SIDECAR_HAPROXY_BINARY`.
+    /// Name or path of the HAProxy executable (`SIDECAR_HAPROXY_BINARY`).
     pub binary: String,
-    /// `SIDECAR_HAPROXY_HOLD_DOWN`.
+    /// Minimum time between reloads in classic mode (`SIDECAR_HAPROXY_HOLD_DOWN`).
     pub hold_down: Duration,
-    /// `SIDECAR_HAPROXY_DIR`.
+    /// Directory for HAProxy's files and sockets in runtime mode (`SIDECAR_HAPROXY_DIR`).
     pub dir: PathBuf,
-    /// `SIDECAR_HAPROXY_PORTS`, in the order given.
+    /// Port ranges that HAProxy binds in advance in runtime mode (`SIDECAR_HAPROXY_PORTS`), in the
+    /// order given.
     pub ports: Vec<RangeInclusive<u16>>,
-    /// `SIDECAR_HAPROXY_POOLS`.
+    /// Initial numbers of pre-allocated backends in runtime mode (`SIDECAR_HAPROXY_POOLS`).
     pub pools: HaproxyPools,
 }
 

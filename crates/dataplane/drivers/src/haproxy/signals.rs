@@ -52,7 +52,7 @@ struct Worker {
 }
 
 impl UnsignallableWorkers {
-    /// Finds such workers among `pids` and their children.
+    /// Finds the workers that HAProxy cannot signal, among `pids` and their children.
     pub(super) fn find(pids: &[Pid]) -> Self {
         Self(match system::is_root_without_cap_kill() {
             true => system::non_root_workers(pids),

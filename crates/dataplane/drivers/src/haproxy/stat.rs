@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use routes::{Route, Routes};
 
-/// Mapping from the names of proxies to their routes.
+/// Maps the names of HAProxy's frontends and backends to their routes.
 #[derive(Debug)]
 pub(super) struct ProxyRoutes<'a> {
     /// In runtime mode, the ServicePort that each pool (pre-allocated backend) serves.
@@ -19,7 +19,7 @@ pub(super) struct StatTable<'a> {
     lines: &'a str,
 }
 
-/// A frontend, backend or server.
+/// One row of `show stat`: the counters of a frontend, backend or server.
 #[derive(Debug)]
 pub(super) struct StatRow<'a> {
     columns: &'a HashMap<&'a str, usize>,

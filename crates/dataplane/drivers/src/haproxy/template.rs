@@ -87,7 +87,7 @@ fn template_functions<'a>(
     };
     let places = Rc::new(InstanceAddresses::from_catalog(catalog));
     let of_instance = [Parameter::String, Parameter::Object(GO_TYPE_NAME)];
-    // HAProxy reads single quotes as a shell does.
+    // Shell quoting is safe here, as HAProxy parses single quotes the same way.
     let socket = shell_quote(&settings.stats_socket.to_string_lossy());
     Functions::new()
         .with("now", &[], move |_| Ok(timestamp_to_value(now)))
@@ -162,7 +162,7 @@ fn template_functions<'a>(
         })
 }
 
-/// Parses a number as Go's `ParseInt` does.
+/// Parses a template function's first argument, the ServicePort, as Go's `ParseInt` does.
 fn parse_service_port(arguments: &[Value]) -> Option<i64> {
     arguments[0].as_str()?.parse().ok()
 }

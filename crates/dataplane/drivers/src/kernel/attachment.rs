@@ -36,7 +36,7 @@ use super::{
     tables::{MAP_CAPACITIES, SOCKETS_MAP},
 };
 
-/// Built from `program.c` by `crates/dataplane/proxy/build-bpf`.
+/// The compiled BPF programs, built from `program.c` by `crates/dataplane/proxy/build-bpf`.
 const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!("program.o");
 /// Names of the programs in `program.c`. Each is attached where its section says.
 const PROGRAM_NAMES: [&str; 9] = [
@@ -57,14 +57,14 @@ const FULL_MAPS_MEMLOCK_KIB: u64 = 64 * 1024;
 /// MiB.
 const SMALL_MAPS_DIVISOR: u32 = 8;
 const BPF_FS_PATH: &str = "/sys/fs/bpf";
-/// `BPF_FS_MAGIC` and `CGROUP2_SUPER_MAGIC` of `linux/magic.h`.
+/// File system type numbers of bpffs and cgroup v2, from `linux/magic.h`.
 const BPF_FS_MAGIC: u32 = 0xcafe_4a11;
 const CGROUP2_SUPER_MAGIC: u32 = 0x6367_7270;
 
 /// One version of the BPF programs, attached to a cgroup and pinned.
 #[derive(Debug)]
 pub(super) struct BpfAttachment {
-    /// Directory of this version.
+    /// Directory in the BPF file system where this version's programs and maps are pinned.
     pub(super) directory: PathBuf,
     /// BPF map with the rewritten addresses of each socket. It stays usable after the programs have
     /// been detached.

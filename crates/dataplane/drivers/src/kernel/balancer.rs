@@ -54,6 +54,7 @@ pub(super) struct Balancer {
 struct KernelService {
     route: Arc<Route>,
     schedule: RoundRobin,
+    /// Whether only clients in the host's network namespace are redirected, and not containers.
     is_host_only: bool,
 }
 
@@ -203,7 +204,8 @@ impl Balancer {
         })
     }
 
-    /// Returns the service of a port if the kernel can serve it, and records the reason otherwise.
+    /// Builds the round-robin schedule for a port if the kernel can serve it. Otherwise returns
+    /// `None`, and records why a `tcp`-mode route is ineligible.
     fn evaluate_port(
         &mut self,
         port: PortKey,

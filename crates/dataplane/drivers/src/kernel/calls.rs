@@ -29,19 +29,19 @@ use proxy::{
 };
 use sys::lock;
 
-/// `struct call_key`: control group, and `struct service_key` with padding.
+/// `struct call_key` in `program.c`: the client's cgroup ID, and a padded `struct service_key`.
 type CallKey = [u64; 2];
-/// `struct call_counts`: total and closed.
+/// `struct call_counts` in `program.c`: the numbers of all calls and of closed ones.
 type CallCounts = [u64; 2];
 
-/// Reader of the calls in the maps of one attachment.
+/// Reads the call counts that the attached BPF programs keep in their maps.
 #[derive(Debug)]
 pub(super) struct CallCounters(Arc<Mutex<CounterReader>>);
 
 #[derive(Debug)]
 struct CounterReader {
     maps: [Box<dyn BpfMap<CallKey, CallCounts>>; 2],
-    /// Calls by endpoint.
+    /// BPF map with the number of calls to each endpoint.
     endpoints: Box<dyn BpfMap<EndpointKey, u64>>,
     endpoint_totals: CounterDeltas<EndpointKey>,
     /// Each map entry's total at the last reading.

@@ -31,10 +31,10 @@ use net::{
 
 /// TCP sockets in all states but `TCP_LISTEN` and `TCP_TIME_WAIT`.
 const CONNECTED_TCP_SOCKETS: SocketSelection = (6, 0, 0xfff & !(1 << 10) & !(1 << 6));
-/// `INET_DIAG_REQ_SK_BPF_STORAGES` and `SK_DIAG_BPF_STORAGE_REQ_MAP_FD`.
+/// Request attributes that ask for each socket's value in a BPF socket storage map.
 const INET_DIAG_REQ_SK_BPF_STORAGES: u16 = 2;
 const SK_DIAG_BPF_STORAGE_REQ_MAP_FD: u16 = 1;
-/// `INET_DIAG_SK_BPF_STORAGES`, `SK_DIAG_BPF_STORAGE` and `SK_DIAG_BPF_STORAGE_MAP_VALUE`.
+/// Nested response attributes that contain a socket's BPF storage value, outermost first.
 const INET_DIAG_SK_BPF_STORAGES: u16 = 20;
 const SK_DIAG_BPF_STORAGE: u16 = 1;
 const SK_DIAG_BPF_STORAGE_MAP_VALUE: u16 = 3;

@@ -37,7 +37,8 @@ pub struct KernelPlane {
     view: Option<Arc<View>>,
     /// `None` while no programs are attached.
     balancer: Option<Balancer>,
-    /// Socket map of an attachment that was removed externally, kept for the next attachment.
+    /// The BPF socket map, saved when another process detached the programs, so that they reuse it
+    /// when they are attached again.
     sockets: Option<Arc<MapData>>,
     /// The running reachability probe of hosts that have no agent; at most one at a time.
     host_probe: JoinSet<BTreeSet<IpAddr>>,

@@ -58,11 +58,11 @@ pub use proxy::plane::status::kernel::{
 /// Settings of the kernel data plane, fixed at startup.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Address of the services.
+    /// The bind address: the IP address at which clients on this host reach services.
     pub bind: IpAddr,
     /// Gossip port of the agent. It distinguishes agents in one network namespace.
     pub gossip_port: u16,
-    /// Ports that are never translated.
+    /// The agent's own ports, whose connections are never redirected.
     pub reserved_ports: Vec<u16>,
     /// The cgroup whose connections are redirected; by default all processes of this machine.
     pub control_group: Option<PathBuf>,

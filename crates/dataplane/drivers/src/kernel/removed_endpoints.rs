@@ -22,12 +22,13 @@ const DEAD_ENDPOINTS_MAX: usize = 8192;
 /// connections that were still being opened when the endpoint died.
 const CLOSE_ROUNDS: u8 = 2;
 
-/// An endpoint with its service.
+/// Identifies an endpoint: the protocol and ServicePort of its route, and its address.
 pub type ServiceEndpoint = (PortKey, SocketAddr);
 /// An instance: its host and its ID.
 type InstanceKey = (String, String);
 
-/// Lingering and dead endpoints.
+/// Endpoints that are no longer in a route: lingering ones keep their connections, and dead ones
+/// have them closed.
 #[derive(Debug, Default)]
 pub struct RemovedEndpoints {
     lingering: BTreeMap<ServiceEndpoint, InstanceKey>,
@@ -132,8 +133,8 @@ impl RemovedEndpoints {
         self.lingering.keys().map(|(_, address)| *address)
     }
 
-    /// Returns the hosts of lingering endpoints that have no agent, and are no longer expected to
-    /// return.
+    /// Returns the IP addresses of removed endpoints that still keep their connections, and whose
+    /// host has no agent and is no longer expected to return.
     pub fn hosts_without_agent(&self, snapshot: &Snapshot) -> BTreeSet<IpAddr> {
         let endpoints = self.lingering.iter();
         let orphaned = endpoints.filter(|(_, (host, _))| {

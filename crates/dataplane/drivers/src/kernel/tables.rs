@@ -51,7 +51,7 @@ pub(super) const MAP_CAPACITIES: [(&str, Option<u32>); 7] = [
 
 /// How long the round-robin slots of a replaced generation are kept.
 const REPLACED_SLOTS_TTL: Duration = Duration::from_secs(1);
-/// `BPF_ANY` and `BPF_NOEXIST`.
+/// Map update flags: insert or overwrite, and insert only.
 const BPF_ANY: u64 = 0;
 const BPF_NOEXIST: u64 = 1;
 
@@ -108,7 +108,7 @@ pub(super) struct BpfMaps {
     turns: Box<dyn BpfMap<SlotKey, EndpointKey>>,
     endpoints: Box<dyn BpfMap<EndpointKey, u64>>,
     written: BTreeMap<PortKey, WrittenService>,
-    /// Newest generation.
+    /// The highest generation number given to a service's round-robin slots so far.
     generation: u64,
     /// Replaced generations that await removal: time of replacement, generation, and number of
     /// slots.

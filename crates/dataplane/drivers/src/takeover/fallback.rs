@@ -17,8 +17,8 @@ use proxy::{
     plane::{Counters, NextCheck, Plane, PlaneRunner, PreviousProxy, Report},
 };
 
-/// Maximum time that HAProxy or Envoy waits for the built-in proxy. All its other route changes are
-/// delayed too.
+/// Maximum time that a route update is withheld from HAProxy or Envoy while the built-in proxy
+/// takes over a port. Their other route changes are delayed meanwhile.
 const BUILTIN_PROXY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Converts a route that HAProxy or Envoy serves into a route for the built-in proxy, marked so
@@ -50,18 +50,18 @@ pub struct FallbackPlane<P> {
     gossip_port: u16,
     predecessor_rx: watch::Receiver<PreviousProxy>,
     is_started: bool,
-    /// Newest view.
+    /// The newest routes and catalog state; `None` before the first update.
     view: Option<Arc<View>>,
-    /// The TCP routes of the last view sent to the proxy: as in the view (`followed`), and as
-    /// converted for the proxy (`passed`).
+    /// The TCP routes of the last update before conversion, used to find the ports that changed.
     followed: PortMap<Route>,
+    /// The TCP routes of the last update, as converted and sent to the built-in proxy.
     passed: PortMap<Route>,
     /// Whether the previous agent's proxy has changed state since the routes were last sent.
     is_outdated: bool,
 }
 
 impl<P: Plane> FallbackPlane<P> {
-    /// Creates a fallback that has not started `proxy`.
+    /// Wraps `proxy`, without starting it yet.
     pub fn new(
         proxy: P,
         ports: BuiltinPorts,

@@ -70,8 +70,8 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr
     }
 }
 
-/// Returns the last port of a process at the bind address, if it is a HAProxy that an agent left
-/// behind.
+/// If the process is a HAProxy that an agent left behind, returns the last port that its
+/// configuration binds at the bind address.
 fn leftover_port(
     pid: Pid,
     arguments: &[String],

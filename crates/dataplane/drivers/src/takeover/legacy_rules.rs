@@ -71,8 +71,8 @@ impl LegacyRules {
         })
     }
 
-    /// Lets the rules serve until the data plane is `ready`, and removes them after their last
-    /// connection, or at once when the host is `leaving` the cluster.
+    /// Keeps the NAT rules active until the new data plane is `ready`. Then removes the table after
+    /// its last connection has closed, or at once when the host is `leaving` the cluster.
     pub async fn drain_and_remove(
         self,
         views_rx: watch::Receiver<Arc<View>>,

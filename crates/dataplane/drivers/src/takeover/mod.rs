@@ -54,8 +54,8 @@ use crate::{
 };
 use proxy::plane::{PlaneRunner, PreviousProxy, Report};
 
-/// Time for the data plane to serve the first routes. After it, the agent counts as started; the
-/// data plane has logged its error by then.
+/// How long to wait for the data plane to serve the first routes. Afterwards the agent counts as
+/// ready anyway; the data plane has logged its error by then.
 const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long two data planes both serve a port, so that the old one can accept its last clients, and
 /// the new one can start the listeners that it has confirmed.
@@ -68,9 +68,9 @@ const BPF_DETACH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 pub struct Takeover {
     /// Data planes of this agent.
     pub kind: DataPlaneKind,
-    /// The data planes' views and reports.
+    /// Handle for receiving route updates and reading the data planes' status reports.
     pub planes: PlaneRunner,
-    /// Address of the services; `None` without a data plane.
+    /// The bind address, at which clients reach services; `None` if no data plane is configured.
     pub bind: Option<IpAddr>,
     /// Gossip port of the agent. It distinguishes agents in one network namespace.
     pub gossip_port: u16,

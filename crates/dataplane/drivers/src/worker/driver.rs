@@ -91,7 +91,7 @@ impl DriverError {
 #[derive(Debug)]
 pub struct WorkerPlane {
     settings: Settings,
-    /// Adds a line of the worker to the agent's log.
+    /// Writes one of the worker's log lines to the agent's log.
     write_log: fn(&str),
     /// Ends the wait for a worker that does not respond.
     shutdown: CancellationToken,
@@ -107,11 +107,11 @@ pub struct WorkerPlane {
 /// State of the built-in proxy, as the agent knows it.
 #[derive(Debug)]
 enum ProxyState {
-    /// No worker is connected; with the error of the last attempt.
+    /// No worker is connected. Holds the error of the last attempt, if it failed.
     Down(Option<DriverError>),
     /// A worker is connected.
     Up(WorkerConnection),
-    /// The proxy runs in this process; with the task that passes tunnels to it.
+    /// The proxy runs in the agent's process. Also holds the task that passes it incoming tunnels.
     InAgent(
         Box<BuiltinPlane>,
         #[expect(dead_code, reason = "it ends the task")] AbortOnDropHandle<()>,
@@ -124,8 +124,9 @@ struct WorkerConnection {
     sent: Option<Arc<Routes>>,
     status_rx: watch::Receiver<Arc<PlaneStatus>>,
     receiver: AbortOnDropHandle<io::Error>,
-    /// Requests for call counts, and (`request`) the one that has not been sent yet.
+    /// Receives requests to fetch the worker's call counts.
     requests_rx: mpsc::Receiver<bool>,
+    /// A request for call counts that has yet to be sent to the worker.
     request: Option<ToWorker>,
 }
 
@@ -205,7 +206,8 @@ impl Plane for WorkerPlane {
 }
 
 impl WorkerPlane {
-    /// Creates the data plane. Its first step finds or starts a worker.
+    /// Creates the data plane. It finds or starts a worker at its first route update or periodic
+    /// check.
     pub fn new(settings: Settings, write_log: fn(&str), shutdown: CancellationToken) -> Self {
         Self {
             settings,

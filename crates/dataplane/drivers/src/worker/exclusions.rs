@@ -200,8 +200,8 @@ impl AdmittedPeers {
     }
 }
 
-/// Search for the earlier workers that may have a tunnel of an excluded peer, and do not learn of
-/// its exclusion.
+/// Parameters for finding replaced workers that may have a tunnel to an excluded peer, but cannot
+/// be notified of the exclusion.
 #[derive(Debug)]
 struct OldWorkerScan {
     gossip_port: u16,

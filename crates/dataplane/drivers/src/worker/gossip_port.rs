@@ -74,8 +74,9 @@ pub struct GossipPort {
     expects_tunnels: bool,
     /// Whether the connected worker has the listener.
     is_shared: bool,
-    /// Keys of this host until routing begins, and those that the connected worker has got.
+    /// This host's tunnel keys. Cleared once routing begins, as the routes then carry them.
     keys: Vec<TunnelKey>,
+    /// The tunnel keys last sent to the connected worker.
     sent_keys: Vec<TunnelKey>,
     retries: Backoff,
 }
@@ -306,8 +307,8 @@ async fn serve_agent(
             }
             // `Listener` comes with a descriptor, and `NoListener` without one.
             (byte, descriptor) if byte <= Message::NoListener as u8 => *listener = descriptor,
-            // A tunnel for which this process had no descriptor left, or a message of a later
-            // version.
+            // Ignore a tunnel whose descriptor was lost because this process has run out of them,
+            // and messages from later versions.
             _ => {}
         }
     }

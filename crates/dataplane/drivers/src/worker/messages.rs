@@ -32,7 +32,7 @@ pub(super) const FRAME_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Messages from the agent.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToWorker {
-    /// Change of the routes.
+    /// Apply this update to the routes.
     Routes(Box<RoutesChange>),
     /// Close all listeners, finish open requests and exit.
     Stop,
@@ -42,16 +42,16 @@ pub(super) enum ToWorker {
     KeepPrograms,
     /// Detach the kernel's BPF programs, which this agent cannot do itself.
     DetachPrograms,
-    /// Send the calls since the last such message.
+    /// Reply with the call counts since the last such request.
     TakeCalls { has_host_network: bool },
 }
 
 /// Messages from the worker.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum FromWorker {
-    /// The first frame.
+    /// Identifies the worker. It is the first message on each connection.
     Hello(Hello),
-    /// Change since the last status.
+    /// The changes to the proxy's status since the last such message.
     Status(StatusChange),
     /// One log line, with its line end.
     Log(String),
@@ -150,11 +150,11 @@ impl HandoverState {
     }
 }
 
-/// Difference between two sets of routes; `set` and `remove` are those of TCP ports.
+/// An incremental route update for the worker. `set` and `remove` apply to the TCP routes.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RoutesChange {
-    /// Whether to remove all routes that are not in the changes.
+    /// Whether this update is complete, so that it replaces all existing routes.
     pub(super) all: bool,
     pub(super) set: BTreeMap<u16, Arc<Route>>,
     pub(super) remove: BTreeSet<u16>,
@@ -171,23 +171,24 @@ pub(super) struct RoutesChange {
     /// Scrape targets of the services whose targets changed; empty for a service that has lost all
     /// of them.
     pub(super) scrapes: ScrapeTargets,
-    /// The new [`Routes::retained_instances`]; `None` if unchanged.
+    /// The new value of [`Routes::retained_instances`]; `None` if unchanged.
     pub(super) lasting: Option<Arc<BTreeSet<u64>>>,
     /// The new [`Routes::former_addresses`]; `None` if unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) former_addresses: Option<Arc<BTreeSet<(u64, IpAddr)>>>,
-    /// The new [`Routes::homes`]; `None` if unchanged.
+    /// The new data homes (the hosts that hold stateful services' data), as in [`Routes::homes`];
+    /// `None` if unchanged.
     pub(super) homes: Option<Arc<BTreeSet<u64>>>,
 }
 
-/// Difference between two statuses; `set` and `remove` are those of TCP ports.
+/// An incremental status update from the worker. `set` and `remove` apply to the TCP ports.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct StatusChange {
     pub(super) set: BTreeMap<u16, Arc<PortStatus>>,
     pub(super) remove: BTreeSet<u16>,
     pub(super) udp: Change<PortStatus>,
-    /// Current status without the ports.
+    /// The proxy's current status, with its per-port maps left empty.
     pub(super) plane: PlaneStatus,
 }
 

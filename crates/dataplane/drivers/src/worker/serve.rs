@@ -143,7 +143,7 @@ struct Worker {
     plane: JoinHandle<()>,
 }
 
-/// Connection to one agent.
+/// The state with which the worker serves one agent's control connection.
 #[derive(Clone)]
 struct AgentSession {
     hello: Hello,
@@ -166,7 +166,7 @@ impl Worker {
         let (views_tx, views_rx) = watch::channel(View::from_routes(state.into_routes()));
         let (successor_tx, listeners_rx) = oneshot::channel();
         let stop = CancellationToken::new();
-        // Sockets with another bind address are closed.
+        // Close the inherited sockets that are not bound to the current bind address.
         let is_current = |address: io::Result<SocketAddr>| {
             address.is_ok_and(|address| address.ip() == settings.bind)
         };
@@ -287,7 +287,7 @@ impl Worker {
         control: UnixListener,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
         self.end.cancel();
-        // Fails if the data plane has just stopped.
+        // If the data plane has just stopped, there are no listeners to hand over.
         let listeners = self.listeners_rx.await.unwrap_or_default();
         // Subscribe to the next worker's list of excluded tunnel peers only now. Earlier, the data
         // plane's last route update could have overwritten that list.

@@ -27,7 +27,7 @@ pub(super) enum SocketError {
     /// The socket belongs to another user's process.
     #[error("the control socket of the proxy, @{name}, belongs to user {user}, not to this one")]
     OtherUser { name: String, user: u32 },
-    /// Any other error.
+    /// Connecting to the socket failed for another reason.
     #[error("the control socket of the proxy, @{name}: {error}")]
     Other { name: String, error: io::Error },
 }

@@ -23,9 +23,9 @@ pub(super) type ResourceChange = (Arc<str>, Option<Arc<Resource>>);
 /// What the xDS client holds under one resource name.
 #[derive(Debug, Clone)]
 pub(super) enum ClientState {
-    /// Sent on this stream.
+    /// The client has accepted this resource on the current stream.
     Resource(Arc<Resource>),
-    /// Sent on an earlier stream, with this version.
+    /// The client got the resource on an earlier stream, and reported this version.
     Version(String),
     /// The client knows that the resource does not exist.
     Nothing,
@@ -50,7 +50,7 @@ pub(super) struct RejectedResource {
     backoff: Backoff,
 }
 
-/// State of one resource type.
+/// What one xDS client subscribes to, has accepted and has rejected, for one resource type.
 #[derive(Debug, Default)]
 pub(super) struct TypeState {
     kind: ResourceType,
@@ -69,7 +69,7 @@ pub(super) struct TypeState {
     pub(super) dirty: BTreeSet<Arc<str>>,
     /// Whether the client waits for a response, even an empty one.
     pub(super) awaits_response: bool,
-    /// Whether the client has received a response.
+    /// Whether a response for this resource type has been sent on this stream.
     pub(super) has_sent_response: bool,
     /// Nonce and changes of the outstanding response.
     pub(super) pending: Option<(String, Vec<ResourceChange>)>,

@@ -56,7 +56,7 @@ const RECONCILE_PASSES_MAX: usize = 4;
 /// Outcome of one reconciliation pass. `Continue` requests another pass, after a start or reload.
 type PassResult = Result<ControlFlow<()>, HaproxyError>;
 
-/// State of runtime mode.
+/// Controls HAProxy in runtime mode, in which changes are sent to its admin socket.
 #[derive(Debug)]
 pub(in crate::haproxy) struct RuntimeMode {
     settings: LayoutSettings,
@@ -68,12 +68,13 @@ pub(in crate::haproxy) struct RuntimeMode {
     desired: DesiredBackends,
     /// The worker's PID and state, if the last pass brought it to the desired state.
     observed: Option<(u32, ObservedState)>,
-    /// Layout of the HAProxy that ran last; `None` until this agent has seen one.
+    /// Static settings (ports and backend pools) of the most recent HAProxy; `None` until this
+    /// agent has seen one.
     layout: Option<Layout>,
     pub(in crate::haproxy) ports: OpenPorts,
     /// Worker replaced by the latest reload, with the time.
     replaced: Option<(u32, Instant)>,
-    /// Whether the start files are older than HAProxy's state.
+    /// Whether the files from which HAProxy would restart lag behind its running state.
     is_stale: bool,
     unreachable_since: Option<Instant>,
     starts: Backoff,
@@ -301,7 +302,8 @@ impl RuntimeMode {
         Ok(layout)
     }
 
-    /// Replaces a worker by one with this layout and the current state.
+    /// Reloads HAProxy with `layout` and the current services. If that fails, restores the startup
+    /// files for the `old` layout.
     async fn reload(
         &mut self,
         haproxy: &mut HaproxyContext,
@@ -349,7 +351,7 @@ impl RuntimeMode {
         let old = last.as_ref().filter(|_| is_running);
         let mut layout = self.compute_layout(haproxy, old).await?;
         if let Err(error) = self.write_start_files(process, &layout, &ObservedState::default()) {
-            // Fall back to the last good files.
+            // The new startup files cannot be written, so start from the previous ones.
             layout = last.ok_or(error)?;
         }
         process.start_master(&layout).await?;

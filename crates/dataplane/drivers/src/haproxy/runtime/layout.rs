@@ -63,10 +63,11 @@ impl LayoutSettings {
 /// Static settings of a HAProxy process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Layout {
+    /// The settings from which this layout was computed.
     pub(super) asked: LayoutSettings,
     /// Ports with a listener.
     pub(super) open: Vec<RangeInclusive<u16>>,
-    /// Number of pools of each kind.
+    /// Numbers of pre-allocated backends (pools) for HTTP and for TCP services.
     pub(super) http: u16,
     pub(super) tcp: u16,
     /// Whether the port of the statistics page is available to HAProxy.

@@ -29,7 +29,8 @@ impl HaproxyProcess {
         self.pids().first().copied()
     }
 
-    /// Starts a master from the current files, which have this layout, and waits for its worker.
+    /// Starts HAProxy's master process from the current startup files, and waits until its worker
+    /// reports `layout`.
     pub(super) async fn start_master(&self, layout: &Layout) -> Result<(), HaproxyError> {
         self.check_version().await?;
         let socket = format!("unix@{MASTER_SOCKET},mode,600");
@@ -37,8 +38,9 @@ impl HaproxyProcess {
         self.wait_for_worker(layout, None, None).await
     }
 
-    /// Replaces a worker by one with the current files, which have this layout. The ports stay
-    /// open. The old worker finishes its connections, or continues to serve if the new one fails.
+    /// Reloads HAProxy from the current startup files, and waits until a new worker reports
+    /// `layout`. The ports stay open. The `old` worker finishes its connections, or keeps serving
+    /// if the new one fails.
     pub(super) async fn replace_worker(
         &self,
         old: u32,
@@ -94,8 +96,8 @@ impl HaproxyProcess {
         processes.is_ok_and(|list| list.contains("[failed: ") && !list.contains("[failed: 0]"))
     }
 
-    /// Waits until a worker with this layout answers, or HAProxy has failed. A reload has a
-    /// `master` and an `old` worker.
+    /// Waits until a worker with this layout answers, or HAProxy has failed. `master` and `old`
+    /// (the previous worker's PID) are given only for a reload.
     async fn wait_for_worker(
         &self,
         layout: &Layout,

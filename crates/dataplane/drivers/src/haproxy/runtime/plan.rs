@@ -104,17 +104,17 @@ impl FromStr for Pool {
     }
 }
 
-/// An endpoint in HAProxy's terms.
+/// A server that a HAProxy backend should have.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct DesiredServer {
-    /// `<Hostname>-<ID>`, sanitized.
+    /// The server's name: the instance's `<Hostname>-<ID>`, sanitized.
     pub(super) name: String,
     pub(super) address: SocketAddr,
     /// Load-balancing weight. HAProxy's maximum is 256.
     pub(super) weight: u8,
 }
 
-/// Desired state of a ServicePort.
+/// The kind of backend and the servers that HAProxy should have for one ServicePort.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DesiredBackend {
     pub(super) kind: PoolKind,
@@ -187,14 +187,15 @@ pub(super) enum ServerState {
     /// The server receives no new connections, keeps existing ones, and can be deleted when it has
     /// none.
     Maintenance,
-    /// Another state, set by hand: draining, or down.
+    /// Any other administrative state, such as draining, set by an operator.
     Other,
 }
 
 /// Current state of HAProxy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ObservedState {
-    /// Map entries by ServicePort. Only manual changes cause more than one value.
+    /// The entries of HAProxy's port map: the backend names for each ServicePort. A port has more
+    /// than one only after manual changes.
     pub(super) ports: BTreeMap<u16, BTreeSet<String>>,
     /// HAProxy's references to map entries with invalid keys.
     pub(super) invalid_entries: Vec<String>,
@@ -202,7 +203,7 @@ pub(super) struct ObservedState {
     pub(super) pools: BTreeMap<Pool, BTreeMap<String, ObservedServer>>,
 }
 
-/// A change, and the HAProxy command for it.
+/// A command for HAProxy's admin socket. `Display` gives its text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RuntimeCommand {
     AddServer(Pool, String, SocketAddr, u8),
@@ -271,14 +272,15 @@ pub(super) struct Plan {
     /// Commands that delete disabled servers. Each may have to wait for the server's last
     /// connection.
     pub(super) cleanup: Vec<RuntimeCommand>,
-    /// Wanted ServicePorts without a pool, for now: `changes` may free pools for the next plan.
+    /// ServicePorts for which no backend pool is free yet. Applying `changes` may free pools for
+    /// the next plan.
     pub(super) unplaced: BTreeMap<u16, PoolKind>,
 }
 
 /// Computes the commands that bring HAProxy from `observed` to `wanted`.
 ///
-/// New servers are added before a port leads to them, and a port's entry is removed before its last
-/// server. A ServicePort keeps its pool, even if all its endpoints change.
+/// New servers are added before the port map points to their pool, and a port's map entry is
+/// removed before its last server. A ServicePort keeps its pool, even if all its endpoints change.
 pub(super) fn plan_commands(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
     let mut plan = Plan::default();
     let placed = assign_pools(observed, wanted, &mut plan.unplaced);
@@ -347,7 +349,7 @@ pub(super) fn plan_commands(observed: &ObservedState, wanted: &DesiredBackends) 
 }
 
 /// Assigns each wanted ServicePort a separate pool: its current one, or else a free one. A pool is
-/// not free while the map leads another port to it.
+/// not free while another port's map entry points to it.
 fn assign_pools(
     observed: &ObservedState,
     wanted: &DesiredBackends,

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::haproxy::error::HaproxyError;
 
-/// Symbolic link to the current directory.
+/// Name of the symbolic link that points to the active one of [`GENERATION_DIRS`].
 const CURRENT_SYMLINK: &str = "current";
 const GENERATION_DIRS: [&str; 2] = ["boot-a", "boot-b"];
 const CONFIG_FILE: &str = "haproxy.cfg";
