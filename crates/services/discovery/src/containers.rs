@@ -15,14 +15,15 @@ use std::{
 const FINISHED_LEASE_TTL: Duration = Duration::from_secs(300);
 const FINISHED_LEASES_MAX: usize = 4096;
 
-/// Running and recently stopped containers, with or without a service of their own.
+/// Finds a running or recently stopped container by its IP address or cgroup. Includes containers
+/// that are not announced as services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CallerIndex {
     leases: BTreeMap<CallerKey, Vec<Lease>>,
     pub(crate) has_host_network: bool,
 }
 
-/// Property of a connection that identifies a container.
+/// The property of a connection that identifies the calling container: its IP address or cgroup ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CallerKey {
     Address(IpAddr),
@@ -39,7 +40,7 @@ struct Lease {
     until: Option<SystemTime>,
 }
 
-/// Current state of a running container.
+/// The service name, IP addresses and cgroups of a running container.
 #[derive(Debug)]
 pub(crate) struct RunningCaller {
     /// The container's service name.

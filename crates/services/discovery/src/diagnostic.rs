@@ -62,11 +62,11 @@ impl fmt::Display for Diagnostic {
 pub struct TroubleshootingHints {
     /// Command that shows more about the instance; empty if there is none.
     pub inspect_command: String,
-    /// Describes how to fix the instance's diagnostics.
+    /// Describes how to fix the errors in the instance's configuration.
     pub remedy: String,
     /// A shell command that applies `remedy`; empty if there is none.
     pub command: String,
-    /// Whether it is a container that was started less than a minute ago.
+    /// Whether the instance is a container that was started less than a minute ago.
     pub is_new: bool,
     /// Whether the discovery source reports a restart loop for the instance. That explains any
     /// failure of its health check.

@@ -31,7 +31,7 @@ use self::binding::Binding;
 use net::http_client::without_credentials;
 use sys::text::invisible::is_invisible;
 
-/// Source of an instance.
+/// The discovery source that an instance comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SourceName {
     /// The Docker daemon's API.
@@ -92,7 +92,7 @@ pub struct Instance {
     pub check: CheckSpec,
     /// Result of Docker's health check, or a pod's readiness; `None` if there is neither.
     pub engine_health: Option<EngineHealth>,
-    /// URL that receives every change in the cluster.
+    /// URL of the instance's webhook, which is notified of every change in the cluster.
     pub listener: Option<String>,
     /// Public TCP ports of a container, in order of the container port; empty for other instances.
     pub bindings: Vec<Binding>,
@@ -101,7 +101,7 @@ pub struct Instance {
     pub container_ports: BTreeSet<u16>,
     /// The listening TCP sockets of a project's container, if the agent can see them.
     pub sockets: Vec<SocketAddr>,
-    /// The network of a container that does not share that of the agent.
+    /// The container's own network namespace; `None` if the instance shares the agent's network.
     pub own_network: Option<ContainerNetworkInfo>,
     /// Whether this is a container with no service name and no Sidecar labels. The user has not
     /// asked for it to be discovered, so no problems are reported about it.
@@ -109,7 +109,7 @@ pub struct Instance {
     /// Whether the instance is stopping or paused. It then only gets traffic if its service has no
     /// other instance.
     pub is_leaving: bool,
-    /// Set from a crash until the container starts again. A crashed instance is only shown if its
+    /// The container's crash, until it starts again. A crashed instance is only shown if its
     /// service has no other instance.
     pub crash: Option<Crash>,
     /// Compose project of a container.
@@ -227,19 +227,22 @@ pub fn describe_run(run: &::docker::LastRun) -> String {
 /// A health check as written in labels or in the static file, not interpreted yet.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct CheckSpec {
-    /// `HttpGet`, `External`, `AlwaysSuccessful` and others; `None` means the default check.
+    /// The type of check, such as `HttpGet`, `External` or `AlwaysSuccessful`; `None` means the
+    /// default check.
     pub kind: Option<String>,
     /// Template of the check's argument.
     pub args: Option<String>,
     /// Header fields of an HTTP check.
     pub headers: CheckHeaders,
-    /// Interval between checks, a duration such as `3s`; `None` means the agent's.
+    /// Interval between checks, a duration such as `3s`; `None` means the agent's default.
     pub interval: Option<String>,
-    /// Timeout of a check, a duration; `None` means the agent's.
+    /// Timeout of a check, as a duration; `None` means the agent's default.
     pub timeout: Option<String>,
-    /// Successes in a row after which it counts as alive; `None` means the agent's.
+    /// Number of consecutive successes that make the instance alive; `None` means the agent's
+    /// default.
     pub rise: Option<String>,
-    /// Failures in a row after which it counts as unhealthy; `None` means the agent's.
+    /// Number of consecutive failures that make the instance unhealthy; `None` means the agent's
+    /// default.
     pub fall: Option<String>,
 }
 
@@ -307,7 +310,7 @@ fn find_forbidden_char(service: &Service) -> Option<(&str, char)> {
     })
 }
 
-/// Event of a source.
+/// A discovery source's report about its instances.
 ///
 /// `Init`, any number of `InitApply`, `InitDone` is a complete listing: instances that it does not
 /// contain are removed once it is done, and not before. `Apply` and `Delete` are changes in
@@ -324,7 +327,7 @@ pub enum SourceEvent {
     Apply(Instance),
     /// An instance is gone.
     Delete {
-        /// Its [`Service::id`].
+        /// The instance's [`Service::id`].
         id: String,
     },
 }
@@ -333,34 +336,35 @@ pub enum SourceEvent {
 /// behind.
 pub type SourceSender = tokio::sync::mpsc::Sender<(SourceName, SourceEvent)>;
 
-/// Settings of the sources.
+/// Settings of all discovery sources.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// Address of the Docker daemon.
     pub docker: docker::EngineEndpoint,
-    /// Rule for the names of containers' services.
+    /// How a container's service name is derived.
     pub docker_naming: docker::ServiceNaming,
-    /// Rules for labels.
+    /// Agent settings against which container labels are validated.
     pub docker_rules: docker::LabelRules,
     /// How long containers stay announced while the Docker daemon is unreachable; `None` means
     /// forever.
     pub docker_hold: Option<std::time::Duration>,
     /// Settings for the discovery of pods.
     pub kubernetes: kubernetes::KubernetesConfig,
-    /// The static file.
+    /// Path of the static file.
     pub static_file: std::path::PathBuf,
-    /// Name of this host in records.
+    /// This host's name in service records.
     pub hostname: String,
-    /// Address of this host in records. When it changes, sources send a new complete listing.
+    /// This host's address in service records. When it changes, sources send a new complete
+    /// listing.
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
     pub has_gossip_key: bool,
-    /// Receives the status of the sources.
+    /// Publishes the status of the discovery sources.
     pub status_tx: watch::Sender<Sources>,
-    /// Receives the ports that this host's containers publish, and the network namespaces of
-    /// containers that the host cannot reach directly.
+    /// Shares with routing the ports that this host's containers publish, and the network
+    /// namespaces of containers that the host cannot reach directly.
     pub host_tx: watch::Sender<LocalHost>,
-    /// Receives the jobs of Compose projects.
+    /// Publishes the state of Compose jobs (services that run to completion).
     pub jobs_tx: watch::Sender<docker::jobs::Jobs>,
     /// Changes whenever a reload is requested, so that files are reread immediately.
     pub reload_rx: watch::Receiver<u64>,

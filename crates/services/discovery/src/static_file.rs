@@ -54,11 +54,11 @@ const DNS_DIAGNOSTICS_KEY: &str = "DNS names";
 /// Path of the file, and defaults for missing values.
 #[derive(Debug, Clone)]
 pub struct StaticConfig {
-    /// The file.
+    /// Path of the static file.
     pub path: PathBuf,
     /// Name of this host.
     pub hostname: String,
-    /// Address of ports without one.
+    /// The IP address for ports that specify none.
     pub advertise_ip: IpAddr,
 }
 
@@ -72,21 +72,22 @@ pub enum StaticError {
          path in STATIC_CONFIG_FILE"
     )]
     Missing {
-        /// The file.
+        /// Path of the static file.
         path: PathBuf,
     },
-    /// A directory or a device. Docker creates a directory for a bind mount if its file is missing.
+    /// The path is a directory or a device. Docker creates a directory for a bind mount if its file
+    /// is missing.
     #[error(
         "static file {path:?} is not a file; it was probably missing when a container mounted it"
     )]
     NoFile {
-        /// The file.
+        /// Path of the static file.
         path: PathBuf,
     },
     /// The file could not be read, is too large, or is not text.
     #[error("cannot read static file {path:?}: {error}")]
     Read {
-        /// The file.
+        /// Path of the static file.
         path: PathBuf,
         /// The underlying I/O error.
         error: io::Error,
@@ -94,11 +95,11 @@ pub enum StaticError {
     /// The file is not JSON, or a value has the wrong type.
     #[error("static file {path:?}, line {line}, column {column}: {problem}")]
     Invalid {
-        /// The file.
+        /// Path of the static file.
         path: PathBuf,
-        /// Line of the problem, from 1.
+        /// Line of the error, starting at 1.
         line: usize,
-        /// Column of the problem, from 1.
+        /// Column of the error, starting at 1.
         column: usize,
         /// The JSON path and what was expected there. The actual value is left out, as it may be a
         /// secret.
@@ -110,9 +111,9 @@ pub enum StaticError {
         "static file {path:?} has {ports} ports of other hosts, expected at most {HOST_PORTS_MAX}"
     )]
     TooManyPorts {
-        /// The file.
+        /// Path of the static file.
         path: PathBuf,
-        /// Number of the ports.
+        /// Number of ports that the file lists for other hosts.
         ports: usize,
     },
 }
@@ -348,7 +349,7 @@ struct StaticFileWatcher {
     names: DnsNames,
     reporter: StatusReporter,
     events_tx: SourceSender,
-    /// Instances of its last valid content, by ID.
+    /// The instances from the file's last valid content, by ID.
     announced: BTreeMap<String, Instance>,
 }
 

@@ -35,7 +35,8 @@ pub struct Sources {
     pub sources: BTreeMap<SourceName, SourceStatus>,
     /// The Docker containers, indexed to identify callers.
     pub containers: Arc<CallerIndex>,
-    /// Diagnostics by source and by a key that survives renaming the subject.
+    /// The diagnostics of each container, pod or file, by source and by a key that survives a
+    /// rename.
     remarks: BTreeMap<(SourceName, String), Remarked>,
     /// The IDs of the announced containers by name, and the names and IDs of former ones, latest
     /// first.
@@ -124,7 +125,7 @@ pub(crate) struct StatusReporter {
     name: SourceName,
     sources_tx: watch::Sender<Sources>,
     pub(crate) outage: Reporter,
-    /// Problems of containers, pods and files, by their key.
+    /// One problem reporter for each container, pod or file, by its key.
     subjects: HashMap<String, Reporter>,
 }
 
@@ -143,7 +144,7 @@ impl StatusReporter {
         reporter
     }
 
-    /// Notes the names of all announced containers.
+    /// Records the names of all announced containers, and remembers the names that have gone.
     pub(crate) fn record_container_names<'a>(&self, announced: impl Iterator<Item = &'a Instance>) {
         let mut names = BTreeMap::new();
         for instance in announced {
@@ -272,7 +273,7 @@ impl StatusReporter {
         });
     }
 
-    /// Keeps only the diagnostics of subjects whose key `exists`.
+    /// Drops the diagnostics of each container, pod or file for whose key `exists` returns false.
     pub(crate) fn retain_diagnostics(&mut self, exists: impl Fn(&str) -> bool) {
         self.subjects.retain(|key, _| exists(key));
         self.sources_tx.send_modify(|sources| {

@@ -52,7 +52,8 @@ async fn has_docker_daemon(endpoint: &EngineEndpoint, resolver: &Resolver) -> bo
     matches!(answer, Ok(_) | Err(EngineError::Timeout(_)))
 }
 
-/// Runs `sources`, and with `automatic` also those that appear later, until `shutdown`.
+/// Runs the discovery `sources` until `shutdown`. If `automatic` is set, also starts sources that
+/// become available later.
 pub async fn run(
     settings: Settings,
     sources: Vec<SourceName>,
@@ -152,7 +153,8 @@ impl Supervisor {
             return Some(problem);
         }
         let (docker, file) = (&self.settings.docker, self.settings.static_file.display());
-        // A daemon may run behind the missing socket of a socket proxy.
+        // Only a missing default socket means that there is no daemon. Another path may belong to a
+        // socket proxy.
         let missing = match docker.is_default() {
             true => "there is no Docker daemon and no static file".to_owned(),
             false => format!("{} and there is no static file", problem.what),

@@ -28,11 +28,11 @@ pub enum GatewayPresence {
 /// A running container that is attached only to bridge networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientContainer {
-    /// The full ID.
+    /// The container's full ID.
     pub id: String,
-    /// The display name.
+    /// The container's display name.
     pub name: String,
-    /// Names of its networks.
+    /// Names of the container's networks.
     pub networks: Vec<String>,
     /// The PID of one of the container's processes; `None` if none is visible.
     pub process: Option<u32>,

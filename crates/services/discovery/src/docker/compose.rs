@@ -11,23 +11,24 @@ use problem::Problem;
 
 /// Sidecar's label that overrides the Compose project name.
 pub(super) const PROJECT_OVERRIDE_LABEL: &str = "SidecarProject";
-/// Name of the project.
+/// Compose's label with the name of the project.
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
-/// Name of the service in the Compose file.
+/// Compose's label with the name of the service in the Compose file.
 pub const SERVICE_LABEL: &str = "com.docker.compose.service";
-/// The directory of the first Compose file.
+/// Compose's label with the directory of the first Compose file.
 pub const WORKING_DIRECTORY_LABEL: &str = "com.docker.compose.project.working_dir";
 /// Label with the service's dependencies: comma-separated entries such as
 /// `migrate:service_completed_successfully:false`.
 const DEPENDS_ON_LABEL: &str = "com.docker.compose.depends_on";
-/// Identifies containers created by Compose. The project label is not enough, because containers
-/// also inherit it from an image that Compose built.
+/// A label that only containers created by Compose have. The project label is not enough, because
+/// containers also inherit it from an image that Compose built.
 pub(super) const CONTAINER_NUMBER_LABEL: &str = "com.docker.compose.container-number";
 /// Maximum number of projects that a problem names, and the maximum length of a name in characters.
 const NAMED_PROJECTS_MAX: usize = 4;
 const PROJECT_CHARS_MAX: usize = 64;
 
-/// `True` for containers of `docker compose run`, `False` for those of `up`.
+/// Compose's label that is `True` for containers of `docker compose run`, `False` for those of
+/// `up`.
 pub const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
 /// Whether the container comes from `docker compose run`. Such a container has all the labels of
@@ -64,7 +65,8 @@ pub(super) fn compose_project_name(container: &Container) -> Option<&str> {
     container.label(PROJECT_LABEL).filter(|_| is_of_compose)
 }
 
-/// The project of a container; `None` if it belongs to none.
+/// Returns a container's project: its `SidecarProject` label, or else its Compose project. `None`
+/// if it has neither.
 pub(super) fn effective_project_name(container: &Container) -> Option<&str> {
     let own = container
         .label(PROJECT_OVERRIDE_LABEL)
@@ -72,7 +74,7 @@ pub(super) fn effective_project_name(container: &Container) -> Option<&str> {
     own.or_else(|| compose_project_name(container))
 }
 
-/// `PROJECT/SERVICE` of a container of Compose.
+/// Returns the `PROJECT/SERVICE` name of a Compose container.
 pub(super) fn qualified_service(container: &Container) -> Option<String> {
     Some(format!(
         "{}/{}",

@@ -15,7 +15,7 @@ use std::{
 /// The cgroup mount points. A containerised agent may see the host's as well as its own.
 static CGROUP_MOUNT_POINTS: LazyLock<Vec<PathBuf>> =
     LazyLock::new(|| sys::process::cgroups::mount_points().unwrap_or_default());
-/// Maximum number of groups that one search visits, and that it returns for one container.
+/// Maximum number of cgroups that one search visits, and that it returns for one container.
 const VISITED_CGROUPS_MAX: usize = 16_384;
 const CGROUPS_PER_CONTAINER_MAX: usize = 64;
 /// Length of a full container ID.

@@ -9,18 +9,18 @@ use docker::{Container, DockerClient, EngineEndpoint, EngineError, short_id, wit
 use net::resolver::Resolver;
 use problem::{Problem, shell_quote};
 
-/// A container on this host, and why it is not announced if it is not.
+/// A container on this host, with the reason if it is not announced to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerDiagnosis {
-    /// The display name.
+    /// The container's display name.
     pub name: String,
-    /// The short ID, which records use as well.
+    /// The container's short ID, which is also the ID of its service record.
     pub id: String,
-    /// The name of its service.
+    /// The name of the container's service.
     pub service: String,
-    /// Whether it is a one-off container from `docker compose run`.
+    /// Whether this is a one-off container from `docker compose run`.
     pub is_one_off: bool,
-    /// Reason why it is not announced; `None` for one that should be announced.
+    /// Why the container is not announced; `None` if it should be announced.
     pub absence: Option<Problem>,
 }
 
@@ -54,7 +54,8 @@ pub async fn diagnose_containers(
     Ok(diagnoses.collect())
 }
 
-/// Reason why a container is not announced, regardless of its other labels.
+/// Returns why a container is not announced: it is a one-off, a stand-in, hidden, or not running.
+/// Its service name and port labels are not examined.
 pub(super) fn why_not_announced(container: &Container) -> Option<Problem> {
     let (name, subject) = (
         shell_quote(container.display_name()),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{compose, labels, project};
 
-/// Maximum number of services. The image of each needs an inspection.
+/// Maximum number of services whose images are listed. Each image needs an inspection.
 const INSPECTED_SERVICES_MAX: usize = 128;
 /// Maximum number of digests of an image.
 const DIGESTS_MAX: usize = 4;
@@ -15,14 +15,14 @@ const DIGESTS_MAX: usize = 4;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceImage {
-    /// `PROJECT/SERVICE`.
+    /// The service's name, as `PROJECT/SERVICE`.
     pub service: String,
     /// The Compose project name.
     pub project: String,
     /// Short ID of the image.
     pub id: String,
-    /// `REPOSITORY@DIGEST`. Unlike the ID, these are the same for all architectures and image
-    /// stores.
+    /// The image's digests, as `REPOSITORY@DIGEST`. Unlike the ID, these are the same for all
+    /// architectures and image stores.
     pub digests: Vec<String>,
     /// Whether Compose built the image.
     pub is_built: bool,

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::parse_bool;
 
-/// Maximum number of containers, and of volumes.
+/// Maximum number of containers, and of volumes, in one host's inventory.
 const ENTRIES_MAX: usize = 256;
 
 /// The containers and volumes of one Compose project, on all hosts of the cluster.

@@ -30,14 +30,14 @@ const LISTING_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this number of jobs, those that are not running are forgotten.
 const JOBS_MAX: usize = 1024;
 
-/// The jobs of this host.
+/// The state of this host's Compose jobs (services that run to completion).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Jobs {
     /// Whether the agent is connected to Docker's event stream. If not, the jobs are as last seen.
     pub is_current: bool,
     /// The jobs, keyed by names such as `shop/migrate`.
     pub by_name: BTreeMap<String, Job>,
-    /// The jobs that have a container.
+    /// Names of the jobs that have a container.
     pub existing: BTreeSet<String>,
     /// The existing jobs that start without a lock container, because version 0.4.0 wrote their
     /// override file.
@@ -55,7 +55,7 @@ pub struct Job {
     pub dependencies: Vec<String>,
 }
 
-/// Containers by full ID.
+/// The containers of jobs, by full ID.
 type JobContainers = BTreeMap<String, JobContainer>;
 
 struct JobContainer {

@@ -36,7 +36,8 @@ use crate::{
 
 pub(super) const CHECK_KIND_LABEL: &str = "HealthCheck";
 const CHECK_ARGS_LABEL: &str = "HealthCheckArgs";
-/// Prefix of labels with a header field of the check; the field's name follows.
+/// Prefix of the labels that add an HTTP header to the health check. The header's name follows the
+/// prefix.
 pub(super) const CHECK_HEADER_LABEL_PREFIX: &str = "HealthCheckHeader_";
 const CHECK_INTERVAL_LABEL: &str = "HealthCheckInterval";
 const CHECK_TIMEOUT_LABEL: &str = "HealthCheckTimeout";
@@ -116,13 +117,13 @@ impl Default for LabelRules {
 /// The host settings and per-container facts needed to convert a container to an instance.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MappingContext<'a> {
-    /// Name of this host in records.
+    /// This host's name in service records.
     pub(super) hostname: &'a str,
     /// The address to announce for ports that are published on a wildcard address.
     pub(super) advertise_ip: IpAddr,
-    /// Rule for the names of services.
+    /// How a container's service name is derived.
     pub(super) naming: &'a ServiceNaming,
-    /// Rules for labels.
+    /// Agent settings against which labels are validated.
     pub(super) rules: &'a LabelRules,
     /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
     pub(super) has_gossip_key: bool,
@@ -134,7 +135,7 @@ pub(super) struct MappingContext<'a> {
     pub(super) observed: &'a [(u16, Protocol)],
 }
 
-/// Result of mapping a container.
+/// The instance that a container was converted to, and the warnings from that conversion.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct MappedContainer {
     /// `None` if the container is hidden or restarting, or if its service record is rejected.
@@ -393,7 +394,7 @@ fn own_network(container: &Container, advertise_ip: IpAddr) -> Option<ContainerN
     })
 }
 
-/// Reason why the record must not be announced.
+/// Returns why a service record is invalid and must not be announced; `None` if it is valid.
 fn rejection_reason(service: &Service) -> Option<String> {
     if let Err(error) = service.validate() {
         return Some(error.to_string());

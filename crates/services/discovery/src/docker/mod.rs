@@ -79,9 +79,9 @@ use super::{SourceSender, Sources};
 pub struct DockerConfig {
     /// Address of the Docker daemon.
     pub endpoint: EngineEndpoint,
-    /// Rule for the names of services.
+    /// How a container's service name is derived.
     pub naming: ServiceNaming,
-    /// Rules for labels.
+    /// Agent settings against which labels are validated.
     pub rules: LabelRules,
     /// How long instances stay announced while the daemon is unreachable; `None` means forever.
     pub hold: Option<Duration>,
@@ -91,9 +91,9 @@ pub struct DockerConfig {
     pub advertise_ip: IpAddr,
     /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
     pub has_gossip_key: bool,
-    /// Receives the status of the source, and its containers.
+    /// Publishes the Docker source's status, and the index of calling containers.
     pub sources_tx: watch::Sender<Sources>,
-    /// Receives the ports that containers publish, and the containers with private ports.
+    /// Publishes the host ports that containers use, and the containers with private ports.
     pub host_tx: watch::Sender<LocalHost>,
 }
 

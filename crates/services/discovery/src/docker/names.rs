@@ -8,7 +8,7 @@ use regex::Regex;
 use super::project;
 use sys::text::invisible;
 
-/// Rule for the names of services.
+/// How a container's service name is derived.
 #[derive(Debug, Clone)]
 pub enum ServiceNaming {
     /// Use the value of this label, or the image reference if the label is missing.
@@ -30,7 +30,8 @@ impl Default for ServiceNaming {
 }
 
 impl ServiceNaming {
-    /// Naming by a pattern with at least one group, such as `^/(.+)(-[0-9a-z]{7,14})$`.
+    /// Creates a naming rule from a regular expression with at least one capture group, such as
+    /// `^/(.+)(-[0-9a-z]{7,14})$`.
     ///
     /// # Errors
     /// Returns the reason why the pattern is invalid.

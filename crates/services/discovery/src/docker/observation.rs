@@ -111,7 +111,8 @@ impl ForcedReadSchedule {
 }
 
 impl SocketObserver {
-    /// `process` is the PID of the container's main process, as Docker reports it.
+    /// Starts observing a container. `process` is the PID of its main process, as Docker reports
+    /// it.
     pub(super) fn new(id: &str, process: Option<u32>, is_new: bool, now: Instant) -> Self {
         Self {
             id: id.to_owned(),
@@ -128,7 +129,7 @@ impl SocketObserver {
         }
     }
 
-    /// The ports to announce, the lowest first.
+    /// Returns the observed ports that belong in the service record, the lowest first.
     pub(super) fn ports(&self) -> Vec<ContainerPort> {
         self.ports.iter().map(|(port, _)| *port).collect()
     }

@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::{compose, project};
 use crate::parse_bool;
 
-/// Label of the volume, with a [`StoredPlacement`] as JSON.
+/// The volume label that holds a [`StoredPlacement`] as JSON.
 pub const PLACEMENT_LABEL: &str = "SidecarComposeChoice";
 /// Version of the label's format. Adding a key that older releases can ignore does not change it.
 pub const PLACEMENT_FORMAT_VERSION: u32 = 1;
@@ -28,7 +28,7 @@ pub const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 /// The fields of the placement label that all format versions share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementHeader {
-    /// See [`PLACEMENT_FORMAT_VERSION`].
+    /// The label's format version; see [`PLACEMENT_FORMAT_VERSION`].
     pub version: u32,
     /// The Compose project name.
     pub project: String,
@@ -65,7 +65,7 @@ pub struct PlacementBody {
     pub has_data: BTreeMap<String, bool>,
     /// The decisions from which `sidecar compose` regenerates the override file.
     pub decisions: Value,
-    /// The local services, and those that they call.
+    /// The services on this host, and the services that they call.
     pub peers: Vec<Peer>,
     /// The services whose data is on this host, so that this is still known after a `down`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -107,7 +107,7 @@ pub struct Peer {
     /// Whether callers connect directly to the service's containers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_direct: bool,
-    /// The service of the override file that publishes its ports.
+    /// The service in the override file that publishes this service's ports on the host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ingress: Option<String>,
 }
@@ -324,7 +324,8 @@ impl MultiHostProject<'_> {
             .collect()
     }
 
-    /// See [`LocalProjects::direct`].
+    /// Returns the services that local containers call without a stand-in, each with the short IDs
+    /// of its running containers; see [`LocalProjects::direct`].
     fn direct_services(&self) -> Vec<(String, Vec<String>)> {
         let with_ids = |peer: &Peer| {
             let running = self.running_containers(&peer.service).into_iter();

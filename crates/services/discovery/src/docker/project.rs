@@ -20,7 +20,7 @@ pub const DATA_LABEL: &str = "SidecarData";
 /// Value of [`DATA_LABEL`] for a stateful container that is allowed to serve alongside copies on
 /// other hosts.
 pub const DATA_LABEL_COPY_VALUE: &str = "copy";
-/// Label of a stand-in, with the name of its service.
+/// Label of a stand-in (a forwarding container). Its value is the service that it forwards to.
 pub const STAND_IN_LABEL: &str = "SidecarStandIn";
 /// Label of a service whose ports are published on the host by a stand-in (a forwarding container).
 pub const INGRESS_LABEL: &str = "SidecarIngress";
@@ -28,8 +28,8 @@ pub const INGRESS_LABEL: &str = "SidecarIngress";
 pub const DIRECT_LABEL: &str = "SidecarDirect";
 /// Label of a job that takes a lock. The value lists its dependencies, comma-separated.
 pub const JOB_LABEL: &str = "SidecarComposeJob";
-/// Label of a snapshot, holding the description of its container. On a container created by a
-/// rollback, the label is present but empty.
+/// Label of a rollback snapshot. Its value describes the container that the snapshot was taken
+/// from. On a container created by a rollback, the label is present but empty.
 pub const SNAPSHOT_LABEL: &str = "SidecarPrevious";
 /// Label of a container that forwards a service's temporary address. The value is the Compose
 /// project and service, as in `shop/web`.
@@ -89,7 +89,8 @@ pub(super) fn has_named_ports(container: &Container) -> bool {
             .all(|(network, _)| !["host", "none"].contains(&network))
 }
 
-/// All ports that the container exposes or publishes, the lowest first.
+/// Returns all ports that the container exposes or publishes, the lowest first. Empty unless it
+/// [has named ports](has_named_ports).
 fn exposed_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
     let ports = container
         .ports()

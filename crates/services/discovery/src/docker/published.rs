@@ -63,7 +63,7 @@ struct PublishedPorts {
 }
 
 struct NetworkSettings {
-    /// Bindings with a fixed port.
+    /// The container's port bindings that name a fixed host port.
     bindings: Vec<PortBinding>,
     has_host_network: bool,
 }

@@ -18,7 +18,7 @@ pub(super) struct Rechecks(BTreeMap<String, Recheck>);
 #[derive(Debug)]
 struct Recheck {
     event_at: Instant,
-    /// Index in [`RECHECK_DELAYS`].
+    /// Index of the next refresh's delay in [`RECHECK_DELAYS`].
     next: usize,
 }
 
@@ -29,8 +29,7 @@ impl Recheck {
 }
 
 impl Rechecks {
-    /// Schedules the refreshes after an event. They replace those of an earlier event of the
-    /// container.
+    /// Schedules a container's refreshes after an event, replacing any that are still pending.
     pub(super) fn schedule(&mut self, id: &str, event_at: Instant) {
         let recheck = Recheck { event_at, next: 0 };
         self.0.insert(id.to_owned(), recheck);

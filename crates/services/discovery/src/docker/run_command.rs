@@ -160,7 +160,8 @@ impl<'a> RunCommand<'a> {
                 self.shell_argument(".Config.Healthcheck.Test 1", "", str_or_empty(&value[1]));
             self.words.push(format!("--health-cmd {check}"));
         } else {
-            // The keys of other maps are data, such as the paths of `--tmpfs`.
+            // Only descend into maps that group known settings. In other maps the keys are data,
+            // such as the paths of `--tmpfs`.
             let is_group = |(path, _): &(&str, _)| path.starts_with(&format!("{pointer}/"));
             let settings = value
                 .as_object()
@@ -253,7 +254,8 @@ impl<'a> RunCommand<'a> {
         Ok(format!("docker inspect -f {format} {} | ", self.id))
     }
 
-    /// Adds the volumes that have no option `-v` with a source, such as the anonymous ones.
+    /// Adds `--volumes-from` if the container has mounts that its `-v` options do not cover, such
+    /// as anonymous volumes.
     fn add_volumes(&mut self) -> Result<(), String> {
         let mounts = || array_elements(&self.old["Mounts"]);
         if mounts().any(|mount| mount["Type"] != "bind" && mount["Type"] != "volume") {

@@ -18,7 +18,7 @@ pub(super) enum ContainerNetwork<'a> {
     /// The network of another container. The list is a non-empty chain in which each container uses
     /// the network of the next; the last one owns it.
     Shared(Vec<&'a Container>),
-    /// The network of a container that is not listed as running, by its full ID.
+    /// The network of a container that is not listed as running. Holds that container's full ID.
     Absent(&'a str),
 }
 

@@ -42,7 +42,8 @@ pub(super) fn describe_containers(
     summary
 }
 
-/// Reason why clients do not reach a container by a well-known port; `None` if they do.
+/// Returns why clients cannot reach a container through a ServicePort or by its project name;
+/// `None` if they can.
 fn unreachable_reason(container: &Container, instance: Option<&Instance>) -> Option<String> {
     if let Some(problem) = why_not_announced(container) {
         return Some(problem.cause);

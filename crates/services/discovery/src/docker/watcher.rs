@@ -49,7 +49,7 @@ use super::{
 };
 use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 
-/// Interval of listings: the maximum time for which a lost event goes unnoticed.
+/// Interval between full container listings, and thus the longest that a lost event goes unnoticed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before the full listing that an undecodable event triggers, so that one listing covers a
 /// burst of such events.
@@ -85,9 +85,10 @@ pub(super) struct DockerWatcher {
     client: DockerClient,
     events_tx: SourceSender,
     report: StatusReporter,
-    /// Problems of containers that have crashed or are in a restart loop.
+    /// Reports containers that have crashed or are in a restart loop.
     exits: Reporter,
-    /// Problems of services with containers of several projects.
+    /// Reports the problems of Compose projects, such as a service with containers in several
+    /// projects.
     projects: Reporter,
     /// The Compose containers, and the placements that `sidecar compose` stored for their projects.
     compose_projects: ComposeProjects,
@@ -97,10 +98,10 @@ pub(super) struct DockerWatcher {
     /// Instances that were announced and not withdrawn, by short ID.
     announced: BTreeMap<String, Instance>,
     tracked: TrackedContainers,
-    /// Containers to refresh later.
+    /// Containers to fetch again shortly, because Docker's API may lag behind their events.
     rechecks: Rechecks,
     reachability_tests: ReachabilityTests,
-    /// Time of the next poll of sockets.
+    /// When the containers' listening sockets are polled next.
     poll_at: Option<Instant>,
     forced_reads: ForcedReadSchedule,
     /// Networks that were inspected since the latest listing, by name.
@@ -118,7 +119,8 @@ pub(super) struct DockerWatcher {
     is_summary_logged: bool,
     /// When the daemon became unreachable; `None` while it is reachable.
     lost_at: Option<Instant>,
-    /// Whether the hold time has expired since `lost_at`.
+    /// Whether the daemon has been unreachable for longer than the hold time, so that its instances
+    /// were withdrawn.
     is_expired: bool,
     restart: DaemonRestart,
 }
@@ -155,7 +157,8 @@ impl DockerWatcher {
         }
     }
 
-    /// Runs sessions one after the other; returns when the receiver of events is closed.
+    /// Watches the daemon, reconnecting after each failure. Returns when the receiver of the events
+    /// is closed.
     pub(super) async fn run(&mut self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
@@ -268,7 +271,8 @@ impl DockerWatcher {
         }
     }
 
-    /// Deadline of the next listing: regular, or earlier if a listing has to confirm an event.
+    /// Returns when to list all containers next: at the regular interval, or earlier if a listing
+    /// has to confirm an event.
     fn next_resync_at(&self) -> Instant {
         let wanted = self.tracked.next_deadline();
         let soon = wanted.map(|at| at.max(self.latest_listing + RESYNC_DELAY));
@@ -402,7 +406,8 @@ impl DockerWatcher {
         until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// Whether a replayed event is older than the container's current run.
+    /// Whether the container was started again after the event at time `at`. Only checked while
+    /// events may be replayed.
     async fn has_restarted_since(&self, id: &str, at: Option<i64>) -> bool {
         if !self.is_replay() || !self.announced.contains_key(short_id(id)) {
             return false;
@@ -453,7 +458,7 @@ impl DockerWatcher {
             .entry(id)
             .set_stopping(now + stop::grace_period(&container));
         self.mark_leaving(short).await?;
-        // Updates the displayed state.
+        // Refresh the container, so that its diagnostics show that it is stopping.
         self.refresh_container(id).await?;
         self.refresh_network_users(id).await
     }
@@ -474,7 +479,7 @@ impl DockerWatcher {
 
     /// Announces a complete listing. Sends nothing before the whole listing has arrived.
     async fn resync(&mut self) -> Result<(), SessionEnd> {
-        // Requests made during this listing apply to the next one.
+        // Reset the deadline first, so that a resync requested during this listing is not lost.
         self.resync_at = Instant::now() + RESYNC_INTERVAL;
         let ContainerListing {
             containers,

@@ -29,12 +29,12 @@ use sys::files::{secret_file, user_file};
 /// How long credentials read from files are cached.
 const CREDENTIALS_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Configuration of the access to the API server.
+/// Where the API server's address and credentials come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ApiAccess {
     /// Use this address and a service account's files, as mounted in pods.
     Account {
-        /// The API server.
+        /// The API server's address.
         server: Address,
         /// Whether the server uses TLS.
         has_tls: bool,
@@ -170,7 +170,7 @@ async fn service_account_credentials(
     })
 }
 
-/// The system's certificates, and the cluster's own authority where there is one.
+/// Loads the system's root certificates, and the cluster's CA certificate if its file can be read.
 fn account_certificates(authority: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let mut certificates = trusted_certs::load_system_roots().unwrap_or_default();
     let fail = |error: &dyn fmt::Display| format!("{}: {error}", authority.display());

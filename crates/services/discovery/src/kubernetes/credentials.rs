@@ -21,7 +21,7 @@ pub(super) const FILE_BYTES_MAX: u64 = 4 << 20;
 /// The connection settings and credentials for a cluster, as last read from the files.
 pub(super) struct ClusterCredentials {
     pub(super) server: Address,
-    /// Prefix of all paths, without a slash at its end.
+    /// Prefix of all request paths, without a trailing slash.
     pub(super) path: String,
     /// TLS settings; `None` for plain HTTP.
     pub(super) tls: Option<Tls>,

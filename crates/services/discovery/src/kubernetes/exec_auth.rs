@@ -77,7 +77,7 @@ pub(super) struct PluginRunner {
 }
 
 impl PluginRunner {
-    /// Discards the credential.
+    /// Discards the cached credential, so that the plug-in runs again.
     pub(super) fn discard_credential(&mut self) {
         self.cached = None;
     }

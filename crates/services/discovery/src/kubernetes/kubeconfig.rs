@@ -85,7 +85,7 @@ struct User {
     as_user_extra: Option<IgnoredAny>,
 }
 
-/// Reads the credentials from the file.
+/// Reads the credentials of a kubeconfig file's current context.
 ///
 /// # Errors
 /// Returns the name of the file, and the problem in it.
@@ -166,8 +166,8 @@ async fn load_credentials(
     })
 }
 
-/// URL of the server. Like kubectl, accepts one without a scheme, which means HTTPS where TLS is
-/// configured.
+/// Parses the server's URL. As in kubectl, a missing scheme means HTTPS if TLS is configured, and
+/// HTTP otherwise.
 fn server_url(cluster: &Cluster, has_tls_settings: bool) -> Result<Uri, &'static str> {
     let text = non_empty(&cluster.server).ok_or("server: it is not set")?;
     let url = match text.contains("://") {
@@ -198,7 +198,8 @@ fn reject_unsupported(cluster: &Cluster, user: &User) -> Result<(), &'static str
     Ok(())
 }
 
-/// Credentials of the client: headers of each request, and a certificate.
+/// Builds a kubeconfig user's credentials: the headers for each request, and the client
+/// certificate, if any.
 async fn client_credentials(
     directory: &Path,
     user: &User,
@@ -297,7 +298,8 @@ fn non_empty(text: &Option<String>) -> Option<&str> {
     text.as_deref().filter(|text| !text.is_empty())
 }
 
-/// Content of `{key}-data`, or of the file that the key names, relative to `directory`.
+/// Returns the base64-decoded value of the setting `{key}-data`. If that is unset, reads the file
+/// that `{key}` names, relative to `directory`.
 async fn read_data_or_file(
     directory: &Path,
     key: &str,

@@ -58,10 +58,10 @@ use sys::task::sleep_until_some;
 
 pub use self::access::ApiAccess;
 
-/// Selection of the announced pods, and access to the API.
+/// Settings of Kubernetes discovery: which pods to announce, and how to reach the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KubernetesConfig {
-    /// The API server.
+    /// Where the API server's address and credentials come from.
     pub access: ApiAccess,
     /// The namespace to watch for pods and Services; `None` means all namespaces.
     pub namespace: Option<String>,
@@ -130,7 +130,7 @@ fn diagnostics_to_problems(subject: &str, remarks: &[String]) -> Vec<Problem> {
     faults.map(problem).collect()
 }
 
-/// The reflectors of all kinds of objects.
+/// The watch loops for pods, Services and nodes.
 struct Reflectors {
     pods: Reflector<Pod>,
     services: Reflector<KubeService>,
@@ -144,7 +144,8 @@ impl Reflectors {
             dialer: Dialer::new(resolver),
             timeout: config.timeout,
         };
-        // Each agent of a large cluster receives only the objects that it announces.
+        // Unless all nodes are announced, filter by this node, so that each agent of a large
+        // cluster only receives its own pods and node.
         let from_cache = !config.all_nodes;
         let this_node = |field: &str| from_cache.then(|| format!("{field}={node}"));
         let pods = ObjectSelection {
@@ -290,7 +291,7 @@ impl KubernetesSource {
         self.events_tx.send(event).await.map_err(|_| ReceiverClosed)
     }
 
-    /// Time at which the instances of an unreachable server expire.
+    /// Returns when the instances are withdrawn if the API server stays unreachable.
     fn hold_expires_at(&self) -> Option<Instant> {
         // The hold time also applies before the first listing, because the cluster still has the
         // instances that the previous agent announced.

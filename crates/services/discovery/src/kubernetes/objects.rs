@@ -1,4 +1,4 @@
-//! Objects of the Kubernetes API, reduced to a few fields of each, read one by one.
+//! Extracts the few fields that discovery needs from Kubernetes API objects.
 //!
 //! An object is never rejected. A field that is missing or has an unexpected type counts as absent,
 //! so that one odd pod cannot hide the others.
@@ -9,7 +9,7 @@ use catalog::{Protocol, Timestamp};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-/// Label with the name of the service, of pods and of Services.
+/// The label that holds the service name, on both pods and Services.
 pub(super) const NAME_LABEL: &str = "ServiceName";
 /// Label that hides a pod when its value is `false`.
 pub(super) const DISCOVER_LABEL: &str = "SidecarDiscover";
@@ -18,7 +18,7 @@ pub(super) const MODE_LABEL: &str = "ProxyMode";
 /// Annotation with the name of a pod's main container. Others may have been injected before it.
 const CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
 
-/// A kind of objects, reduced to the fields in use.
+/// A Kubernetes resource type (pod, Service or node), reduced to the fields that discovery needs.
 pub(super) trait KubernetesObject:
     fmt::Debug + Clone + PartialEq + Send + Sync + 'static
 {
@@ -29,12 +29,12 @@ pub(super) trait KubernetesObject:
     fn read(object: &Value) -> (String, Self);
 }
 
-/// An object, reduced to the fields in use.
+/// A Kubernetes object, together with its key.
 #[derive(Debug, Clone)]
 pub(super) struct Object<T> {
     /// Unique key among the objects of its kind.
     pub(super) key: String,
-    /// The kept fields.
+    /// The object's fields that discovery needs.
     pub(super) value: T,
 }
 
@@ -62,15 +62,15 @@ pub(super) struct Pod {
     pub(super) labels: Labels,
     /// The pod's annotations that are load-balancing settings.
     pub(super) settings: Labels,
-    /// Image of its main container.
+    /// Image of the pod's main container.
     pub(super) image: String,
     pub(super) created: Timestamp,
-    /// The node it runs on; empty until it has one.
+    /// The node that the pod runs on; empty until it is scheduled.
     pub(super) node: String,
     pub(super) state: PodState,
 }
 
-/// State of a pod, as far as it matters here.
+/// A pod's readiness or lifecycle state, reduced to what decides its announcement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum PodState {
     /// The pod is ready for requests.
@@ -131,7 +131,7 @@ fn pod_state(pod: &Value) -> PodState {
 }
 
 impl Pod {
-    /// Value of a label; empty without it.
+    /// Returns a label's value, or an empty string if the pod lacks the label.
     pub(super) fn label(&self, name: &str) -> &str {
         self.labels.get(name).map_or("", String::as_str)
     }
@@ -141,11 +141,11 @@ impl Pod {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct KubeService {
     pub(super) namespace: String,
-    /// `NAMESPACE/NAME`, for messages.
+    /// The Service's `NAMESPACE/NAME`, for messages.
     pub(super) subject: String,
-    /// Name of the service, from its label.
+    /// The Sidecar service name, from the `ServiceName` label.
     pub(super) service: String,
-    /// Labels of the pods that get its traffic; empty if its endpoints are managed otherwise.
+    /// The Service's pod selector; empty if its endpoints are managed in another way.
     pub(super) selector: Labels,
     /// Address families, `IPv4` and `IPv6`, the preferred one first; empty if the server reports
     /// none.
@@ -157,11 +157,11 @@ pub(super) struct KubeService {
 /// A port of a Service that is open on every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct NodePort {
-    /// `None` if the catalog does not have this protocol, such as SCTP.
+    /// The port's protocol; `None` for one that the catalog does not support, such as SCTP.
     pub(super) protocol: Option<Protocol>,
-    /// Port of the Service.
+    /// The Service's own port, which becomes the ServicePort.
     pub(super) port: u16,
-    /// Port of the nodes.
+    /// The port that is open on every node.
     pub(super) node_port: u16,
 }
 
@@ -223,7 +223,7 @@ impl KubernetesObject for Node {
 }
 
 impl Node {
-    /// The address at which it offers the node ports of a Service with these address families.
+    /// Returns the node's address in the first of a Service's IP `families` for which it has one.
     pub(super) fn address(&self, families: &[String]) -> Option<IpAddr> {
         let family = |ip: &IpAddr| if ip.is_ipv4() { "IPv4" } else { "IPv6" };
         if families.is_empty() {

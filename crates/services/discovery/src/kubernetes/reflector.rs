@@ -28,9 +28,9 @@ const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// requested one.
 const RELIST_INTERVAL: Duration = Duration::from_secs(600);
 
-/// An item from the watch loop.
+/// An event from the watch loop: an object change, or a change in the state of the watch.
 pub(super) enum ReflectorEvent<T> {
-    /// An event about the objects.
+    /// An object was listed, changed or deleted, or a listing began or ended.
     Event(Event<T>),
     /// The watch has started: from now on every change is reported.
     Watching,
@@ -58,14 +58,14 @@ impl<T: KubernetesObject> Reflector<T> {
         }
     }
 
-    /// The next item. Cancel safe.
+    /// Waits for the next event. Cancel safe.
     pub(super) async fn next(&mut self) -> ReflectorEvent<T> {
         let (event, task) = (&mut self.next).await;
         self.next = Box::pin(task.next());
         event
     }
 
-    /// The next event about the objects, or the reason why there is none. Cancel safe.
+    /// Waits for the next object event. Fails with the problem if the watch is lost. Cancel safe.
     pub(super) async fn next_change(&mut self) -> Result<Event<T>, Problem> {
         loop {
             match self.next().await {
@@ -77,7 +77,7 @@ impl<T: KubernetesObject> Reflector<T> {
     }
 }
 
-/// Reason why no changes are reported.
+/// Why a list or watch request failed.
 #[derive(Debug, thiserror::Error)]
 enum ReflectorError {
     #[error(transparent)]
@@ -103,7 +103,7 @@ struct ReflectorTask<T> {
     backoff: Backoff,
     /// Time of the next attempt.
     next_at: Instant,
-    /// Time of the next listing while the watches work.
+    /// When to list all objects again even if no watch has failed.
     relist_at: Instant,
 }
 
@@ -205,7 +205,8 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         }
     }
 
-    /// Takes one step towards the next item, and returns it once it is complete.
+    /// Makes one request or reads one chunk of the watch, unless an event is already queued.
+    /// Returns an event if one is ready.
     async fn step(&mut self) -> Result<Option<ReflectorEvent<T>>, ReflectorError> {
         if let Some(event) = self.list_watch.pop_event() {
             return Ok(Some(ReflectorEvent::Event(event)));
@@ -264,7 +265,7 @@ fn grant_command(kind: &str, namespace: Option<&str>) -> String {
     }
 }
 
-/// The error in one line.
+/// Formats the error as one line of at most 400 characters.
 fn describe_error(error: &ReflectorError) -> String {
     let text = error.to_string();
     let line = text

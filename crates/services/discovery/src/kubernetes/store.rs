@@ -26,10 +26,10 @@ const READINESS_CHECK_KIND: &str = "Kubernetes";
 /// Notice for a terminating pod. That happens in every rollout, so it is not a problem.
 pub(super) const TERMINATING_NOTICE: &str = "it is terminating and gets no new connections";
 
-/// Changes for the health checks and for the status.
+/// The result of applying a Kubernetes event: instance events, and the pods' diagnostics.
 #[derive(Debug, Default)]
 pub(super) struct StoreUpdate {
-    /// Events for the health checks.
+    /// Instance events to send to the health checker.
     pub(super) events: Vec<SourceEvent>,
     /// The diagnostics of each affected pod, replacing its earlier ones.
     pub(super) remarks: Vec<(String, Vec<String>)>,
@@ -37,7 +37,7 @@ pub(super) struct StoreUpdate {
     pub(super) is_complete: bool,
 }
 
-/// The objects, and the keys of the announced pods.
+/// The cached pods, Services and nodes, and the keys of the announced pods.
 #[derive(Debug)]
 pub(super) struct KubernetesStore {
     /// The node whose pods are announced; `None` for all nodes.
@@ -64,7 +64,7 @@ impl KubernetesStore {
         self.announced.len()
     }
 
-    /// Whether all kinds were listed once.
+    /// Whether pods, Services and nodes have each been listed at least once.
     pub(super) fn is_synced(&self) -> bool {
         self.pods.is_listed && self.services.is_listed && self.nodes.is_listed
     }
@@ -95,7 +95,7 @@ impl KubernetesStore {
         }
     }
 
-    /// All instances, as a complete listing.
+    /// Derives all instances again, and returns them as a complete listing.
     pub(super) fn relist(&mut self) -> StoreUpdate {
         if !self.is_synced() {
             return StoreUpdate::default();
@@ -340,7 +340,7 @@ struct ObjectStore<T> {
     is_listed: bool,
 }
 
-/// Effect of an event.
+/// Which cached objects an event has changed.
 enum ObjectChange<T> {
     Nothing,
     /// One object changed: its old value, and its key.

@@ -26,7 +26,7 @@ use net::{
     http_connection::{Body, BodyError, HttpConnection},
 };
 
-/// Maximum size of a page of a listing.
+/// Maximum size of one page of a list response, in bytes.
 const PAGE_BYTES_MAX: usize = 64 << 20;
 /// Minimum interval between watches, so that a server that ends each at once is not queried
 /// continuously.
@@ -56,7 +56,7 @@ pub(super) enum ApiError {
     TooLong,
 }
 
-/// Shared access to the API server; cheap to clone.
+/// The credentials, dialer and timeout for connecting to the API server; cheap to clone.
 #[derive(Clone)]
 pub(super) struct Connector {
     pub(super) credential_cache: Arc<CredentialCache>,
@@ -159,7 +159,7 @@ impl Transport {
         let deadline = Deadline::after(self.connector.timeout);
         let dialer = &self.connector.dialer;
         let stream = dialer.connect(&credentials.server, deadline).await?;
-        // Best effort: without it a vanished server is detected later.
+        // Keepalive is best effort: without it, a vanished server is detected later.
         let keepalive = TcpKeepalive::new()
             .with_time(KEEPALIVE_INTERVAL)
             .with_interval(KEEPALIVE_INTERVAL)

@@ -26,10 +26,10 @@ const OBJECT_BYTES_MAX: usize = 4 << 20;
 /// The status code for a resource version that is too old to watch from.
 const HTTP_GONE: u16 = 410;
 
-/// Selection of objects.
+/// The namespace, label selector and field selector of the objects to list and watch.
 #[derive(Debug, Clone)]
 pub(super) struct ObjectSelection {
-    /// `None` means all namespaces, or objects that are in none.
+    /// The namespace to watch; `None` for all namespaces, or for cluster-scoped objects.
     pub(super) namespace: Option<String>,
     pub(super) labels: Option<String>,
     pub(super) fields: Option<String>,
@@ -38,7 +38,7 @@ pub(super) struct ObjectSelection {
     pub(super) from_cache: bool,
 }
 
-/// The next request.
+/// A list or watch request to the API server.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ApiRequest {
     /// Path and query.
@@ -47,7 +47,7 @@ pub(super) struct ApiRequest {
     pub(super) is_watch: bool,
 }
 
-/// An event about the objects.
+/// A change to the watched objects, or a step of their listing.
 #[derive(Debug)]
 pub(super) enum Event<T> {
     /// A listing begins.
@@ -87,9 +87,9 @@ enum ListPosition {
     Start,
     /// An unpaginated listing of the latest state, after the server expired a paginated one.
     Whole,
-    /// The page with this token.
+    /// The listing's next page, identified by this `continue` token.
     Page(String),
-    /// The changes after this version.
+    /// A watch of the changes after this resource version.
     After(String),
 }
 
@@ -97,7 +97,7 @@ enum ListPosition {
 pub(super) struct ListWatch<T> {
     pub(super) selection: ObjectSelection,
     position: ListPosition,
-    /// Lines of the current watch.
+    /// Splits the current watch's response into lines.
     lines: LineBuffer,
     events: VecDeque<Event<T>>,
 }
@@ -127,7 +127,7 @@ impl<T: KubernetesObject> ListWatch<T> {
         }
     }
 
-    /// The next request.
+    /// Builds the next list or watch request.
     pub(super) fn next_request(&self) -> ApiRequest {
         let query = match &self.position {
             ListPosition::Cached => "resourceVersion=0".to_owned(),
@@ -157,7 +157,7 @@ impl<T: KubernetesObject> ListWatch<T> {
         }
     }
 
-    /// Processes a page.
+    /// Processes one page of a list response.
     ///
     /// # Errors
     /// Fails if the page is invalid. The listing then starts over.
@@ -264,7 +264,7 @@ struct PageMeta {
     token: Option<String>,
 }
 
-/// A line of a watch.
+/// One event in a watch response, which has one JSON object per line.
 #[derive(Deserialize)]
 struct WatchLine {
     #[serde(rename = "type")]

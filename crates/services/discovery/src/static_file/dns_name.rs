@@ -20,7 +20,7 @@ use super::{
 /// Maximum number of other addresses that are tested when the one in use fails.
 const ALTERNATIVE_ADDRESSES_MAX: usize = 8;
 
-/// State of one name.
+/// The addresses of one DNS name in the static file, and the instances and ports that use it.
 #[derive(Debug, Default)]
 pub(super) struct DnsName {
     /// IDs of the instances that use this name.
@@ -29,7 +29,8 @@ pub(super) struct DnsName {
     pub(super) ports: BTreeSet<PortKey>,
     pub(super) address: Option<IpAddr>,
     pub(super) former: FormerAddresses,
-    /// Only set if the name is this host's own: for each port, where its server was seen listening.
+    /// The addresses on which each port's server was seen listening. Only set if the name is this
+    /// host's own name.
     pub(super) own_ports: Option<BTreeMap<PortKey, ListenScope>>,
     outage: Option<Outage>,
 }
@@ -116,7 +117,8 @@ impl DnsName {
     }
 
     /// If the address in use has failed, switches to one of the `alternatives` and returns it.
-    /// `failing` is [`catalog::LocalHost::failing_targets`].
+    /// `failing` holds the addresses at which each instance's health check fails
+    /// ([`catalog::LocalHost::failing_targets`]).
     pub(super) fn fail_over(
         &mut self,
         alternatives: &[IpAddr],

@@ -45,18 +45,19 @@ pub struct DnsNames {
     names: BTreeMap<String, DnsName>,
     /// Services of the file with `OnUnhealthy=close`.
     closing_services: BTreeSet<String>,
-    /// Names of this host, in the cluster and in the system.
+    /// This host's name in the cluster, and its operating system hostname.
     hostnames: [String; 2],
     advertise_ip: IpAddr,
     host_tx: watch::Sender<LocalHost>,
     /// The running tests of ports; at most one task.
     tests: JoinSet<PortTests>,
-    /// Start of the next tests; `None` while some run, or without a name.
+    /// When the next port tests start; `None` while tests are running, or if there is no DNS name.
     tests_due: Option<Instant>,
 }
 
 impl DnsNames {
-    /// Starts with the [`LocalHost::static_addresses`] of `host_tx`, and keeps them up to date.
+    /// Creates the tracker from the last known addresses in `host_tx`
+    /// ([`LocalHost::static_addresses`]), which it then keeps up to date.
     pub fn new(
         resolver: Resolver,
         config: &StaticConfig,
@@ -156,7 +157,8 @@ impl DnsNames {
                 self.tracker.resolved_addresses(&text),
                 Instant::now(),
             );
-            // With a loopback address to advertise, all hosts are on this machine.
+            // If the advertised address is a loopback address, all hosts are on this machine, so
+            // the host's own name needs no special handling.
             let is_own =
                 is_own_name(&text, address, &self.hostnames) && !self.advertise_ip.is_loopback();
             name.own_ports = is_own.then(|| name.own_ports.take().unwrap_or_default());

@@ -9,9 +9,10 @@ use std::{net::IpAddr, time::Duration};
 
 use tokio::time::Instant;
 
-/// Changes that are at least this far apart are unrelated.
+/// Address changes that are at least this far apart count as unrelated.
 const CHANGE_SERIES_GAP: Duration = Duration::from_secs(300);
-/// Number of changes in a series that count as failovers: one, and its failback.
+/// Maximum number of address changes in a series that still count as failovers: a failover and its
+/// failback. More changes mean that the name rotates.
 const FAILOVERS_PER_SERIES_MAX: u32 = 2;
 /// A rotation is over after this many times the longest gap between its changes.
 const ROTATION_END_GAP_FACTOR: u32 = 3;
@@ -24,7 +25,7 @@ const ADDRESSES_MAX: usize = 4;
 /// The recent addresses of one name.
 #[derive(Debug, Default)]
 pub(super) struct FormerAddresses {
-    /// Oldest first, without the current one.
+    /// The name's previous addresses, oldest first. Excludes the current one.
     addresses: Vec<IpAddr>,
     series: Option<ChangeSeries>,
     /// End of the current rotation, unless the name changes again.
@@ -79,7 +80,8 @@ impl FormerAddresses {
         self.rotates_until.is_some()
     }
 
-    /// The addresses that should have no connections.
+    /// Returns the former addresses whose connections should be closed. Empty while the name
+    /// rotates.
     pub(super) fn abandoned_addresses(&self) -> &[IpAddr] {
         if self.is_rotating() {
             &[]

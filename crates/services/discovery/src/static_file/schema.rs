@@ -20,12 +20,12 @@ const TARGETS_MAX: usize = 10_000;
 /// Maximum length of a check's argument, a URL or a command line, in bytes.
 const ARGS_BYTES_MAX: usize = 16 << 10;
 
-/// One entry of the array.
+/// One entry of the static file: a service, its health check, and its event listener port.
 #[derive(Default)]
 pub(super) struct StaticTarget {
     pub(super) service: RawService,
     pub(super) check: RawCheck,
-    /// Port of this host at which the service receives events; 0 is none.
+    /// The port on this host at which the service receives cluster events; 0 if it has none.
     pub(super) listen_port: PortNumber,
 }
 
@@ -289,7 +289,7 @@ scalar!(DurationText, "a duration such as \"3s\", \"1m30s\" or \"500ms\"", visit
     (text.is_empty() || parse_duration(text).is_some()).then(|| DurationText(text.to_owned()))
 });
 
-/// Header fields by name.
+/// The HTTP headers of a health check: values by name.
 #[derive(Default)]
 pub(super) struct Headers(pub(super) BTreeMap<String, String>);
 
@@ -338,7 +338,7 @@ impl<'de> Deserialize<'de> for SharedSetting {
     }
 }
 
-/// A share of the traffic; `None` when not given.
+/// An instance's load-balancing weight; `None` when not given.
 #[derive(Debug, Default)]
 pub(super) struct Weight(pub(super) Option<u8>);
 
@@ -347,7 +347,7 @@ scalar!(Weight, "a weight from 1 to 255", visit_u64(Unsigned: u64) => |number| {
     Some(Weight(Some(weight)))
 });
 
-/// A preference for near instances; `None` when not given.
+/// The `Locality` setting, which makes clients prefer nearby instances; `None` when not given.
 #[derive(Debug, Default)]
 pub(super) struct LocalitySetting(pub(super) Option<LocalityPolicy>);
 
@@ -431,7 +431,7 @@ scalar!(PortNumber, "a port from 0 to 65535", visit_u64(Unsigned: u64) => |numbe
     u16::try_from(number).ok().map(PortNumber)
 });
 
-/// `tcp`, the default, or `udp`, in any case.
+/// A port's protocol: `tcp` (the default) or `udp`, in any letter case.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PortType(pub(super) Protocol);
 

@@ -64,7 +64,7 @@ pub(super) fn collect_public_ports(
     ports.sorted()
 }
 
-/// The ports that this host reaches at the container's own address.
+/// Returns a container's private ports, which this host reaches at the container's own IP address.
 pub(in crate::docker) fn private_ports(
     container: &Container,
     observed: &[(u16, Protocol)],
@@ -370,7 +370,8 @@ fn unknown_network_diagnostic(container: &Container, wanted: &str) -> Diagnostic
     ignored_label_diagnostic(NETWORK_LABEL, wanted, &reason)
 }
 
-/// The ServicePort in the label of a container port; 0 without a usable one.
+/// Returns the ServicePort that a `ServicePort_` label assigns to a container port; 0 if the label
+/// is missing or invalid.
 fn service_port(container: &Container, private: u16) -> u16 {
     let value = container.port_label(private);
     value.and_then(|value| value.parse().ok()).unwrap_or(0)

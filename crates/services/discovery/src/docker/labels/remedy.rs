@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{ContainerEdit, Diagnostic};
 
-/// Maximum number of container ports in a remedy.
+/// Maximum number of container ports that a suggested fix names.
 const SUGGESTED_PORTS_MAX: usize = 4;
 /// Start of the range of 10,000 ports from which suggested ServicePorts are taken. It lies below
 /// the range in which Docker publishes random ports.
@@ -168,8 +168,8 @@ fn protocol_suffix(listed: &PublishedPort) -> &'static str {
     if listed.kind() == "udp" { "/udp" } else { "" }
 }
 
-/// TCP ports of the container without a `ServicePort_` label, published ones before others, in
-/// order.
+/// Returns the container's TCP ports that have no `ServicePort_` label, up to
+/// [`SUGGESTED_PORTS_MAX`]. They are sorted by number, published ports first.
 pub(super) fn unlabelled_ports(container: &Container) -> Vec<u16> {
     let is_open = |port: &&PublishedPort| {
         let label = format!("{SERVICE_PORT_LABEL_PREFIX}{}", port.private());

@@ -1,10 +1,10 @@
-//! Misspelt labels and the labels that they resemble. Pure.
+//! Detects misspelt labels, and suggests the correct spelling. Pure.
 
 use super::SERVICE_PORT_LABEL_PREFIX;
 use sys::text::suggest::{self, WORD_CHARS_MAX, is_typo};
 
-/// The label that `label` is a misspelling of; `None` for a known label and for those of other
-/// programs. `ports` are the container ports that a `ServicePort_` label may name.
+/// Returns the correct spelling of `label`; `None` if it is already correct, or resembles none of
+/// Sidecar's labels. `ports` are the container ports that a `ServicePort_` label may name.
 pub(super) fn suggest_label(
     label: &str,
     name: Option<&str>,

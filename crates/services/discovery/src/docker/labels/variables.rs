@@ -20,7 +20,7 @@ const REGISTRATOR_PREFIX: &str = "SERVICE_";
 const REGISTRATOR_NAME_VARIABLE: &str = "SERVICE_NAME";
 const REGISTRATOR_TAGS_VARIABLE: &str = "SERVICE_TAGS";
 const REGISTRATOR_CHECK_PREFIX: &str = "SERVICE_CHECK_";
-/// Maximum number of variables that are kept of one container.
+/// Maximum number of environment variables that are kept per container.
 const VARIABLES_MAX: usize = 32;
 
 /// Environment variables as `(name, value)` pairs.
@@ -49,7 +49,7 @@ fn is_registrator_hint(name: &str) -> bool {
     name == REGISTRATOR_TAGS_VARIABLE || name.starts_with(REGISTRATOR_CHECK_PREFIX)
 }
 
-/// The port in `SERVICE_80_NAME`.
+/// Parses the port number in a Registrator variable such as `SERVICE_80_NAME`.
 fn registrator_port(name: &str) -> Option<u16> {
     parse_port_suffix(
         name.strip_prefix(REGISTRATOR_PREFIX)?

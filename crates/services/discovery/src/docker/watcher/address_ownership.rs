@@ -49,7 +49,8 @@ impl DockerWatcher {
         AddressOwnership::Known { port, process }
     }
 
-    /// Inspects the container whose network this one uses, which may be itself.
+    /// Inspects the container that owns the network namespace of container `id`. That may be the
+    /// container itself.
     async fn inspect_network_owner(&self, id: &str) -> Result<ContainerDetails, EngineError> {
         let mut inspected = self.client.inspect(id).await?;
         for _ in 0..OWNER_CHAIN_LENGTH_MAX {

@@ -50,7 +50,7 @@ impl DockerWatcher {
         }
     }
 
-    /// Whether a container is known as a caller, announced or not.
+    /// Whether a container is in the [`CallerIndex`] as running, even if it is not announced.
     pub(super) fn is_caller(&self, id: &str) -> bool {
         self.config.sources_tx.borrow().containers.is_running(id)
     }

@@ -101,7 +101,7 @@ impl DockerWatcher {
         Ok(())
     }
 
-    /// The announced instance of a container that has crashed.
+    /// Returns the container's announced instance, if it is marked as crashed.
     pub(super) fn known_crash(&self, id: &str) -> Option<&Instance> {
         let announced = self.announced.get(id);
         announced.filter(|instance| instance.crash.is_some())
@@ -135,7 +135,8 @@ impl DockerWatcher {
         self.send(SourceEvent::Apply(instance)).await
     }
 
-    /// Whether the instance stays although its container is removed.
+    /// Whether the instance is a crashed `--rm` container, which stays announced after Docker
+    /// removes it.
     pub(super) fn outlasts_removal(&self, id: &str) -> bool {
         self.announced.get(id).and_then(crash_kept_until).is_some()
     }
@@ -198,8 +199,8 @@ impl DockerWatcher {
         Some(described.state.exit_code)
     }
 
-    /// The instance to announce for a listed container that does not run; `None` if it has not
-    /// crashed.
+    /// Returns the instance to announce for a listed container that is not running; `None` unless
+    /// it has crashed.
     pub(super) async fn find_crash(&mut self, container: &Container) -> Option<Instance> {
         let id = short_id(&container.id);
         if self.is_stopped(id) {

@@ -279,7 +279,8 @@ impl DockerWatcher {
         }
     }
 
-    /// Reports a container that was skipped, and returns its last known instance.
+    /// Reports a container whose entry in Docker's listing could not be decoded, and returns its
+    /// last known instance.
     pub(super) fn skip_unreadable(&mut self, skipped: &UndecodableContainer) -> Option<Instance> {
         let id = skipped.id.as_deref().map_or("", short_id);
         let name = if id.is_empty() { "a container" } else { id };

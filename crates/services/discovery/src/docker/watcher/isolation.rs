@@ -84,7 +84,8 @@ pub(super) struct PrivatePorts {
     pub(super) reachability: Reachability,
     pub(super) residence: AddressOwnership,
     pub(super) inspected: ContainerDetails,
-    /// The ports on which the container was seen listening. The test covered these too.
+    /// The ports on which the container was seen listening. The reachability test covered these
+    /// too.
     pub(super) observed: Vec<ContainerPort>,
     target: ReachabilityTarget,
     engine: EngineLocation,
@@ -96,11 +97,12 @@ enum EngineLocation {
     Host,
     Rootless,
     Remote,
-    /// The daemon did not respond.
+    /// The location is unknown, because the daemon did not respond.
     Unknown,
 }
 
-/// Work for [`DockerWatcher::handle_reachability_step`].
+/// The next step of the reachability tests: a new round is due, or one test has finished. Handled
+/// by [`DockerWatcher::handle_reachability_step`].
 pub(super) enum IsolationStep {
     Round,
     Tested(Box<(ReachabilityTarget, Reachability)>),
@@ -404,7 +406,7 @@ impl DockerWatcher {
         })
     }
 
-    /// Whether the network of a container, or of its pod, has one of the [`USER_NETWORK_MODES`].
+    /// Whether a container, or its Podman pod, uses user-mode networking ([`USER_NETWORK_MODES`]).
     async fn has_user_network(&self, inspected: &ContainerDetails) -> bool {
         let mode = match inspected.network_mode.strip_prefix("container:") {
             Some(owner) => {

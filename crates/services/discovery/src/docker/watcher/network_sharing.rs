@@ -18,7 +18,7 @@ use super::{
 };
 use crate::Instance;
 
-/// Reason why a container that uses the network of another one is not announced.
+/// Why a container that shares another container's network is not announced.
 enum NetworkFault {
     /// The named owner has received a stop signal or has just exited. This is not reported as a
     /// problem yet.

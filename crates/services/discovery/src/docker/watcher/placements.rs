@@ -21,7 +21,7 @@ use super::{
 /// this.
 const LIST_VOLUMES_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// State of the watcher's cached placements.
+/// Whether the watcher has read the stored project placements since its last container listing.
 #[derive(Debug)]
 pub(super) enum PlacementsState {
     Due,
@@ -54,7 +54,7 @@ impl DockerWatcher {
         }
         let known = &mut self.tracked.entry(&container.id).has_service_alias;
         if known.is_none() {
-            // After a failure, the next listing asks again.
+            // If the inspection fails, the next container listing retries it.
             let described = Box::pin(self.client.inspect_full(&container.id))
                 .await
                 .ok()?;

@@ -101,7 +101,7 @@ impl DockerWatcher {
         let known = &mut self.tracked.entry(&container.id).variables;
         if known.is_none() && Instant::now() < self.describe_until {
             let request = self.client.inspect_full(&container.id);
-            // After a failure, the next listing asks again.
+            // If the inspection fails, the next container listing retries it.
             let described = timeout_at(self.describe_until, request).await.ok()?.ok()?;
             *known = Some(variables::select_label_like(&described.config.env));
         }
@@ -266,7 +266,8 @@ pub(super) fn config_problem(container: &Container, remarks: &[Diagnostic]) -> O
         .then(|| container_warning(container, &texts.join("; ")).confidential(&headline))
 }
 
-/// The problem of a container with [`labels::unpublishable_ports`] on a host without tunnels.
+/// Builds the problem for a port that Docker cannot publish on this host's address
+/// ([`labels::unpublishable_ports`]), when there is no tunnel to reach it either.
 pub(super) fn needs_tunnel_problem(
     container: &Container,
     port: u16,

@@ -21,7 +21,7 @@ use crate::Instance;
 /// Maximum time for which a batch of polls may delay event handling. The remaining containers stay
 /// due.
 const POLL_BATCH_BUDGET: Duration = Duration::from_millis(20);
-/// Maximum number of services in a problem.
+/// Maximum number of services that one problem message names.
 const NAMED_SERVICES_MAX: usize = 4;
 
 impl DockerWatcher {
@@ -148,7 +148,7 @@ impl DockerWatcher {
         Some(problem)
     }
 
-    /// All observations, with the short IDs of their containers.
+    /// Returns the socket observer of each observed container, with the container's short ID.
     fn observations(&self) -> impl Iterator<Item = (&str, &SocketObserver)> {
         self.tracked
             .iter()

@@ -70,7 +70,7 @@ pub(super) struct TrackedContainer {
 /// `((subject, correction), (remedy, command))`: a cache key and the advice cached for it.
 pub(super) type CachedAdvice = ((String, String), (String, String));
 
-/// State of a container, as an event reported it.
+/// A container state that an event reported. It overrides Docker's listings, which may lag behind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EventOverride {
     /// The container has exited.
@@ -141,7 +141,7 @@ impl TrackedContainers {
         self.0.entry(ContainerId::new(id)).or_default()
     }
 
-    /// All records, with their short IDs.
+    /// Returns each container's short ID and tracked state.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &TrackedContainer)> {
         self.0.iter().map(|(id, tracked)| (id.as_str(), tracked))
     }
@@ -203,19 +203,20 @@ impl TrackedContainer {
         self.observation = None;
     }
 
-    /// Applies a listing made now.
+    /// Applies the container's state from a fresh listing. Returns how it contradicts an earlier
+    /// event, if it does.
     fn apply_listing(&mut self, listed: ListedState, now: Instant) -> Option<ListingContradiction> {
         let in_effect = self.event_override(now);
         let ListedState::Running { has_health } = listed else {
             *self = Self {
                 is_stopped: self.is_stopped || self.is_stopping(now),
-                // Keep this, as the container may be about to start.
+                // Keep the time of the network event, as the container may be about to start.
                 connected_at: self.connected_at,
                 ..Self::default()
             };
             return None;
         };
-        // Keep the flag while the listing may be older than the exit.
+        // Keep `is_stopped` while the listing may be older than the exit.
         self.is_stopped &= in_effect == Some(EventOverride::Ended);
         self.restart.take_if(|(until, _)| *until <= now);
         self.connected_at = None;

@@ -31,13 +31,13 @@ const CLOSED_PORT: u16 = 0;
 /// A container whose private ports are to be tested.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::docker::watcher) struct ReachabilityTarget {
-    /// Its full ID.
+    /// The container's full ID.
     pub(super) id: String,
-    /// The PID of its main process, in the Docker daemon's PID namespace.
+    /// The PID of the container's main process, in the Docker daemon's PID namespace.
     pub(super) process: Option<u32>,
-    /// Numbers of its private ports.
+    /// The container's private (unpublished) ports.
     pub(super) ports: Vec<u16>,
-    /// Its addresses, in order of preference.
+    /// The container's IP addresses, in order of preference.
     pub(super) addresses: Vec<IpAddr>,
     /// The addresses that are on bridge networks of a daemon in this host's network namespace.
     pub(super) bridged: Vec<IpNet>,
@@ -48,7 +48,7 @@ pub(in crate::docker::watcher) struct ReachabilityTarget {
 pub(in crate::docker::watcher) struct Reachability {
     /// Address of the container; unspecified if it has none.
     pub(super) ip: IpAddr,
-    /// Whether that address is on a bridge of this host.
+    /// Whether `ip` is on a bridge of this host.
     pub(super) is_bridged: bool,
     /// Whether the address also means something else on this host: the host itself, or a container
     /// of another daemon.
@@ -88,7 +88,8 @@ impl Reachability {
         self.is_bridged && self.namespace.is_none() && self.unreachable.is_empty()
     }
 
-    /// The address, if connections to it pass a bridge of this host.
+    /// Returns the container's IP address, if this host connects to it directly over a local
+    /// bridge.
     pub(in crate::docker::watcher) fn bridged_ip(&self) -> Option<IpAddr> {
         (self.is_bridged && self.namespace.is_none()).then_some(self.ip)
     }
