@@ -12,7 +12,7 @@ use catalog::template_context::{TemplateInstance, instance_port_value};
 /// Maximum number of recorded `tcp`/`udp` calls that matched no port.
 const UNMATCHED_CALLS_MAX: usize = 4;
 
-/// Reason for a failed template.
+/// Why a template in health check arguments could not be evaluated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ArgumentsError {
     /// The template is invalid, or calls unknown functions.

@@ -32,7 +32,8 @@ const KIND_LABEL: &str = "HealthCheck";
 const ARGS_LABEL: &str = "HealthCheckArgs";
 const HEADER_LABEL_PREFIX: &str = "HealthCheckHeader_";
 
-/// Check plan of an instance.
+/// How an instance is checked: the check, its timing and thresholds, and diagnostics about its
+/// configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CheckPlan {
     /// The kind of check, as users name it.
@@ -53,8 +54,8 @@ pub(super) struct CheckPlan {
     pub(super) trial: Option<HttpTrial>,
     /// Whether the check is postponed until the instance's route behind NAT is known.
     pub(super) is_deferred: bool,
-    /// See [`Instance::sockets`]. Part of the plan so that a change of the sockets restarts the
-    /// check, which then runs at once.
+    /// The container's listening sockets ([`Instance::sockets`]). They are part of the plan so that
+    /// a change of the sockets restarts the check, which then runs at once.
     pub(super) sockets: Vec<SocketAddr>,
 }
 
@@ -91,7 +92,7 @@ impl CheckPlan {
         self.cause.as_ref().or(doubt)
     }
 
-    /// The crash of the container, if that is the check's result.
+    /// Returns the container's crash, if the plan stands for a crashed container.
     pub(super) fn crash(&self) -> Option<&Crash> {
         match &self.check {
             Check::Crashed(crash) => Some(crash),
@@ -104,9 +105,10 @@ impl CheckPlan {
 /// runs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HttpTrial {
-    /// The `Tcp` check of the same port.
+    /// The `Tcp` check of the same port, used if the port does not speak HTTP.
     pub(super) fallback: Check,
-    /// See [`Instance::is_unlabelled`].
+    /// Whether the container has no service name and no Sidecar labels
+    /// ([`Instance::is_unlabelled`]).
     pub(super) is_unlabelled: bool,
 }
 
@@ -211,7 +213,7 @@ pub(super) enum Check {
     Crashed(Crash),
     /// Never healthy: the configured check cannot run.
     Unusable {
-        /// Reason why it cannot run.
+        /// Why the check cannot run.
         reason: String,
     },
 }
@@ -274,7 +276,7 @@ impl Check {
         Self::Unusable { reason }
     }
 
-    /// Whether it passes only if the agent can connect to the instance.
+    /// Whether the check passes only if the agent can connect to the instance.
     pub(super) fn needs_connection(&self) -> bool {
         matches!(
             self,
@@ -307,11 +309,14 @@ pub(super) fn unreachable_container_notice(reason: &str) -> Diagnostic {
 /// Settings of this host that checks depend on.
 #[derive(Debug, Clone)]
 pub(super) struct CheckDefaults {
-    /// See [`HealthConfig::advertise`](super::HealthConfig::advertise).
+    /// This host's advertised address
+    /// ([`HealthConfig::advertise_rx`](super::HealthConfig::advertise_rx)).
     pub(super) advertise_ip: IpAddr,
-    /// See [`HealthConfig::bind_ip`](super::HealthConfig::bind_ip).
+    /// The address at which the proxy serves all services
+    /// ([`HealthConfig::bind_ip`](super::HealthConfig::bind_ip)).
     pub(super) bind_ip: IpAddr,
-    /// See [`HealthConfig::default_endpoint`](super::HealthConfig::default_endpoint).
+    /// The URL path of the default HTTP check
+    /// ([`HealthConfig::default_endpoint`](super::HealthConfig::default_endpoint)).
     pub(super) default_endpoint: String,
     /// Default interval, timeout and thresholds, for instances that do not set their own.
     pub(super) policy: CheckPolicy,
@@ -441,7 +446,7 @@ impl CheckPlan {
         if !self.check.has_constant_result() {
             return;
         }
-        // There is only one result, so no threshold above 1 could be reached.
+        // This check yields only one result, so no threshold above 1 could be reached.
         (self.policy.rise, self.policy.fall) = (1, 1);
         let settings = [
             policy::INTERVAL_SETTING,
@@ -688,7 +693,7 @@ fn template_error_notice(source: &str, error: &arguments::ArgumentsError) -> Dia
     ))
 }
 
-/// Notice for a command line that only a shell understands.
+/// Returns a notice if a check's command uses shell syntax, since it runs without a shell.
 fn shell_syntax_notice(text: &str, args: &str) -> Option<Diagnostic> {
     let syntax = shell_words::find_shell_syntax(text)?;
     let line = |args: &str| format!("sh -c {}", shell_words::quote(args));

@@ -49,13 +49,15 @@ const OUTCOME_QUEUE_CAPACITY: usize = 256;
 /// The health checker's state for one instance.
 struct MonitoredInstance {
     service: Service,
-    /// Whether it is stopping or paused.
+    /// Whether the instance is stopping or paused.
     is_leaving: bool,
-    /// See [`Instance::is_unlabelled`].
+    /// Whether the container has no service name and no Sidecar labels
+    /// ([`Instance::is_unlabelled`]).
     is_unlabelled: bool,
-    /// See [`Instance::container_names`].
+    /// The names by which a replacement of the instance is recognised
+    /// ([`Instance::container_names`]).
     container_names: Vec<String>,
-    /// Whether its addresses are those of DNS names.
+    /// Whether the instance's addresses were resolved from DNS names in the static file.
     has_dns_names: bool,
     plan: CheckPlan,
     state: CheckState,
@@ -65,17 +67,18 @@ struct MonitoredInstance {
     starting_until: Option<Instant>,
     /// Reports the check's failure, without logging it, until `starting_until`.
     start_reporter: Reporter,
-    /// Named ports that refuse connections; `None` before their first test.
+    /// The named ports (those that stand-ins forward to) that refuse connections; `None` before
+    /// their first test.
     refusing_ports: Option<Vec<u16>>,
-    /// Reason why its container refuses connections.
+    /// Why the instance's container refuses connections, if known.
     fault: Option<ListenFault>,
     /// The task that diagnoses `fault`. It runs until a check has connected.
     examination: Option<AbortOnDropHandle<()>>,
     generation: u64,
     last: Option<CheckEvidence>,
     findings: CheckFindings,
-    /// Dropping it aborts the task and everything that it has started. `None` while there is
-    /// nothing to check.
+    /// The task that runs the check. Dropping the handle aborts the task and everything that it has
+    /// started. `None` while there is nothing to check.
     task: Option<AbortOnDropHandle<()>>,
 }
 
@@ -98,13 +101,13 @@ struct HealthChecker<P> {
     probe: P,
     inventory: Inventory,
     monitored: HashMap<String, MonitoredInstance>,
-    /// Names of listeners, by the ID of their instance.
+    /// The name of each instance's event listener (webhook), by instance ID.
     listeners: BTreeMap<String, String>,
     /// Instances that flap damping keeps unhealthy although their checks pass, with the end of the
     /// delay.
     damped_until: BTreeMap<String, Instant>,
     generation: u64,
-    /// Checks that could not run for lack of file descriptors.
+    /// Tracks how often checks could not run for lack of file descriptors.
     shortage: RepeatedFailure,
     shortage_reporter: Reporter,
     reports_tx: mpsc::Sender<TaskReport>,
@@ -259,7 +262,8 @@ impl<P: Probe> HealthChecker<P> {
         }
     }
 
-    /// Publishes the listener of an instance, by name and URL; `None` if it has none or is gone.
+    /// Publishes an instance's event listener (webhook). `listener` is its name and URL, or `None`
+    /// if the instance has none or is gone.
     fn update_listener(&mut self, id: &str, listener: Option<(String, String)>) {
         let before = self.listeners.remove(id);
         if let Some((name, _)) = &listener {
@@ -414,7 +418,7 @@ impl<P: Probe> HealthChecker<P> {
         }
     }
 
-    /// Ends the delay of damped instances that work.
+    /// Makes healthy instances alive again once their flap damping has expired.
     fn release_damped(&mut self, now: Instant) -> Vec<LocalUpdate> {
         let mut updates = Vec::new();
         for (id, _) in self.damped_until.extract_if(.., |_, until| *until <= now) {
@@ -554,7 +558,7 @@ impl MonitoredInstance {
         has_changed
     }
 
-    /// Status of the check, before the next result.
+    /// Builds the check's current status, as the API shows it.
     fn status(&self) -> CheckStatus {
         let policy = &self.plan.policy;
         let interval = if self.plan.check.has_constant_result() {

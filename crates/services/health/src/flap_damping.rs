@@ -18,20 +18,20 @@ const PENALTY_HALF_LIFE: Duration = Duration::from_secs(30);
 /// An instance with more penalty points than this is damped. Turning unhealthy three times, 20 s
 /// apart, is enough.
 const PENALTY_SUPPRESS_THRESHOLD: f64 = 2.0;
-/// Damping ends at this number of points.
+/// Damping ends once the penalty has decayed to this number of points.
 const PENALTY_REUSE_THRESHOLD: f64 = 1.0;
-/// Maximum number of points, so that damping lasts three half-lives at most.
+/// Maximum number of penalty points, so that damping lasts three half-lives at most.
 const PENALTY_MAX: f64 = 8.0;
 /// The damping rule, as shown to users.
 pub(super) const DAMPING_RULE_TEXT: &str = "each change from alive to unhealthy adds a point, and points halve \
     every 30 s; above 2 points, an instance stays unhealthy until 1 is left, 90 s at most";
 
-/// Results of one instance, and the status derived from them.
+/// The health check results of one instance, and the status derived from them.
 #[derive(Debug, Clone)]
 pub(super) struct CheckState {
     /// Current status; `Unknown` until the results have decided.
     pub(super) status: Status,
-    /// The last result.
+    /// Whether the last check passed; `None` before the first result.
     last: Option<bool>,
     /// Number of equal results in a row, the last one included.
     pub(super) in_a_row: u64,
@@ -44,7 +44,7 @@ pub(super) struct CheckState {
 }
 
 impl CheckState {
-    /// Status of an instance without results.
+    /// Creates the state of an instance that has no check results yet.
     pub(super) fn new() -> Self {
         Self {
             status: Status::Unknown,
@@ -108,7 +108,8 @@ impl CheckState {
         std::mem::replace(&mut self.status, status) != status
     }
 
-    /// End of the damping of an instance that works; `None` if it is not damped.
+    /// Returns when damping ends for an instance that passes its checks; `None` if it is failing or
+    /// not damped.
     pub(super) fn damped_until(&self) -> Option<Instant> {
         let is_held = self.is_healthy == Some(true) && self.status != Status::Alive;
         self.damping_ends_at().filter(|_| is_held)

@@ -19,7 +19,7 @@ use discovery::{Instance, SourceEvent, SourceName};
 pub(super) enum InventoryChange {
     /// An instance is new, or its record or its check changed.
     Present {
-        /// The instance.
+        /// The new or changed instance.
         instance: Instance,
         /// Id of the instance that it replaces, which is removed after this change.
         predecessor: Option<String>,
@@ -61,7 +61,7 @@ struct SourceListing {
 }
 
 impl Inventory {
-    /// The effective instances, one for each id.
+    /// Returns one instance per ID. If several sources report an ID, the first source wins.
     pub(super) fn instances(&self) -> impl Iterator<Item = &Instance> {
         let by_id = self.by_id.values();
         by_id.filter_map(|by_source| by_source.values().next())
@@ -81,7 +81,7 @@ impl Inventory {
                     pending.insert(instance.service.id.clone(), instance);
                     Vec::new()
                 }
-                // Outside of a listing it is an ordinary update.
+                // Outside of a listing, treat `InitApply` as an ordinary update.
                 None => self.insert(source, instance).into_iter().collect(),
             },
             SourceEvent::InitDone => self.complete_listing(source),

@@ -52,7 +52,7 @@ use sys::subprocess::reaper::ProcessReaper;
 /// Update about an instance of this host, for the catalog's writer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LocalUpdate {
-    /// An instance is new or changed, or has a new check result.
+    /// An instance is new, or its record or health status has changed.
     Present {
         /// The instance; its status is the result of its checks (`Unknown` before the first
         /// result), its `updated` is meaningless.
@@ -64,19 +64,20 @@ pub enum LocalUpdate {
         /// Whether the instance could serve despite its status, because it is only stopping, paused
         /// or flap-damped. It then gets traffic if it is the last instance of its service.
         can_serve: bool,
-        /// See [`discovery::Instance::container_names`].
+        /// The names by which a replacement of the instance is recognised
+        /// ([`discovery::Instance::container_names`]).
         container_names: Vec<String>,
     },
     /// An instance's container has crashed. The instance is only shown if its service has no other.
     Crashed {
-        /// The instance, `Unhealthy`.
+        /// The instance's record, with the status `Unhealthy`.
         service: Service,
         /// Time of the crash, by the Docker daemon's clock.
         ended: Timestamp,
     },
     /// An instance is gone.
     Gone {
-        /// Its [`Service::id`].
+        /// The instance's [`Service::id`].
         id: String,
     },
     /// A discovery source finished its first complete listing. Records of this host that the
@@ -87,7 +88,8 @@ pub enum LocalUpdate {
 /// Settings of health checks.
 #[derive(Debug, Clone)]
 pub struct HealthConfig {
-    /// Value of `{{ host }}`, and address for checks of ports that are bound to all addresses.
+    /// This host's advertised address. It is the value of `{{ host }}` in check templates, and the
+    /// address at which ports bound to all addresses are checked.
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// The address at which the proxy serves all services. A check should not target it.
     pub bind_ip: IpAddr,
@@ -101,18 +103,19 @@ pub struct HealthConfig {
     /// Default timeout of a check, including redirects; 2.999 s in Go Sidecar. A timeout longer
     /// than the interval delays the detection of a hanging instance.
     pub timeout: Duration,
-    /// Receives the status of the checks.
+    /// Publishes the status of the checks.
     pub status_tx: watch::Sender<Checks>,
-    /// Receives [`LocalHost::local_ports`] and [`LocalHost::failing_targets`].
+    /// Publishes the ports that are reached locally behind NAT ([`LocalHost::local_ports`]), and
+    /// the addresses whose checks fail ([`LocalHost::failing_targets`]).
     pub host_tx: watch::Sender<LocalHost>,
-    /// Receives the listeners of instances.
+    /// Publishes the instances' event listeners (webhooks).
     pub listeners_tx: watch::Sender<Listeners>,
     /// Cancelled when the host is about to shut down. All instances then count as stopping.
     pub withdrawal: CancellationToken,
 }
 
-/// Checks the instances of `sources` until `shutdown`, or until the receiver of `updates` is
-/// closed.
+/// Checks the instances that arrive on `events_rx`, until `shutdown` or until the receiver of
+/// `updates_tx` is closed.
 ///
 /// An instance is announced unchecked as soon as it is discovered, and again whenever its record or
 /// its status changes. When this returns, no check or check process is running.

@@ -30,7 +30,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of ports that are examined, and of other ports in a message.
 const EXAMINED_PORTS_MAX: usize = 8;
 
-/// A container with offered TCP ports.
+/// A container whose listening sockets are examined, to explain why it refuses connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ExaminedContainer {
     id: String,
@@ -50,7 +50,8 @@ pub(super) struct ListenFault {
     pub(super) is_certain: bool,
 }
 
-/// Result of an examination, for an instance and a generation of its check.
+/// The result of examining a container's listening sockets. `generation` identifies the check task
+/// that it belongs to.
 #[derive(Debug)]
 pub(super) struct ExaminationResult {
     pub(super) id: String,
@@ -58,7 +59,7 @@ pub(super) struct ExaminationResult {
     pub(super) fault: Option<ListenFault>,
 }
 
-/// State of a port.
+/// Whether a container listens correctly on one of its ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PortState {
     /// The port is open, or its state cannot be determined.
@@ -167,7 +168,7 @@ fn container_port(instance: &Instance, port: &Port) -> u16 {
     }
 }
 
-/// A process of the container, and the listening sockets of its network.
+/// Finds a process of the container, and reads the listening TCP sockets in its network namespace.
 fn find_listeners(
     id: &str,
     known: Option<ContainerProcess>,

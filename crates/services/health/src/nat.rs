@@ -43,7 +43,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Backoff between the tests of a port. It starts short, since a new server is about to listen.
 const TEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
 
-/// A port at the advertised address.
+/// The protocol and number of a port on the advertised address.
 type PortKey = (Protocol, u16);
 
 /// How this host reaches one of its own ports. All variants but `Local` use the advertised address.
@@ -120,7 +120,8 @@ impl NatPorts {
         }
     }
 
-    /// Tests the ports of an instance, of its check and of its listener from now on.
+    /// Starts testing the ports that an instance offers, and those that its health check and its
+    /// webhook use.
     pub(super) fn add_instance(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         let Some(public) = self.public else { return };
         let mut ports = self.offered_ports(instance);
@@ -167,7 +168,7 @@ impl NatPorts {
 
     /// Waits until the route to a port changes, and publishes the change for routing. Cancel safe.
     pub(super) async fn changed(&mut self) {
-        // The sender is a field, so the channel stays open.
+        // This cannot fail: `self` holds the sender, so the channel stays open.
         let _ = self.paths_rx.changed().await;
         self.publish();
     }
@@ -269,7 +270,7 @@ impl NatPorts {
     }
 }
 
-/// The repeated test of one port.
+/// Repeatedly tests how this host can reach one of its own ports.
 struct PortTester {
     protocol: Protocol,
     public: SocketAddr,

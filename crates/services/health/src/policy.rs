@@ -18,7 +18,7 @@ const INTERVAL_RANGE: RangeInclusive<Duration> =
 /// Allowed timeouts of a check.
 const TIMEOUT_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(300);
-/// Allowed numbers of results in a row.
+/// Allowed values of the rise and fall thresholds.
 const RISE_FALL_RANGE: RangeInclusive<u32> = 1..=100;
 
 /// Maximum length of an invalid value in a message, in characters.
@@ -27,7 +27,7 @@ const VALUE_CHARS_MAX: usize = 64;
 /// Policy for the checks of one instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct CheckPolicy {
-    /// From the start of one check to the start of the next.
+    /// Time from the start of one check to the start of the next.
     pub(super) interval: Duration,
     /// Timeout of a check.
     pub(super) timeout: Duration,

@@ -1,4 +1,4 @@
-//! Execution of one check.
+//! Runs one health check, and describes its result.
 
 use std::{future::Future, net::SocketAddr, time::Duration};
 
@@ -21,10 +21,10 @@ use sys::subprocess::{
 /// The result of a check that passed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ProbeSuccess {
-    /// Short description. Every reader of the API sees it, so it quotes neither arguments nor
-    /// output.
+    /// A short description of the result. Every reader of the API sees it, so it quotes neither
+    /// arguments nor output.
     pub(super) summary: String,
-    /// Beginning of the output.
+    /// The beginning of the response body or of the command's output.
     pub(super) output: String,
     /// A notice about a limitation of the check that only running it reveals.
     pub(super) notice: Option<Diagnostic>,
@@ -96,7 +96,7 @@ pub(super) enum ProbeFailure {
     /// The check cannot run.
     #[error("{reason}")]
     Unusable {
-        /// Reason why it cannot run.
+        /// Why the check cannot run.
         reason: String,
     },
 }
@@ -141,7 +141,7 @@ impl ProbeFailure {
         is_caused_by_exhaustion(self)
     }
 
-    /// Whether a server accepted the connection of an HTTP check.
+    /// Whether an HTTP check reached a server that responded, even if not with valid HTTP.
     pub(super) fn has_responded(&self) -> bool {
         matches!(
             self,

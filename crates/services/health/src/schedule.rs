@@ -32,7 +32,7 @@ impl Schedule {
     /// `id` determines the phase of the steady checks, deterministically, so that runs are
     /// reproducible.
     pub(super) fn new(interval: Duration, id: &str) -> Self {
-        // Ids that differ little differ only in the low bits of the hash.
+        // The phase must include the low bits of the hash, because similar IDs differ only there.
         let hash = sys::fnv1a(id.bytes());
         let phase = u32::try_from((hash ^ (hash >> 32)) & 0xffff).unwrap_or_default();
         let first_wait = interval / 2 + (interval / 2 / (1 << 16)) * phase;

@@ -25,9 +25,9 @@ pub struct Checks {
 pub struct CheckStatus {
     /// Name of the service.
     pub service: String,
-    /// `HttpGet`, `Tcp` and so on.
+    /// The type of check: `HttpGet`, `Tcp` and so on.
     pub kind: Cow<'static, str>,
-    /// The argument as evaluated, without credentials of URLs.
+    /// The check's argument after template evaluation, with credentials removed from URLs.
     pub args: String,
     /// Notices about the check's configuration, for the service's owner.
     pub notices: Vec<String>,
@@ -97,7 +97,7 @@ pub struct CheckResults {
 /// Flap damping that delays a change of the status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Damped {
-    /// The damping rule.
+    /// The flap damping rule, in words.
     pub rule: String,
     /// End of the delay if nothing else happens, RFC 3339.
     pub until: String,

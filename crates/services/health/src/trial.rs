@@ -18,7 +18,7 @@ use super::{
 
 type ProbeResult = Result<ProbeSuccess, ProbeFailure>;
 
-/// Which check suits a port, according to one result.
+/// What one trial request shows: keep the HTTP check, fall back to TCP, or try again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TrialVerdict {
     Undecided,

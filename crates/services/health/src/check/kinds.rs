@@ -1,4 +1,4 @@
-//! Checks built from the evaluated text of their arguments. Pure.
+//! Builds each kind of check from its arguments, after their templates are evaluated. Pure.
 
 use catalog::Protocol;
 use discovery::{Diagnostic, Instance};
@@ -23,7 +23,8 @@ pub(super) fn http_get_check(url: String, headers: HeaderMap) -> Result<Check, S
     }
 }
 
-/// Fields that describe the connection or the body of a request. The client sets them.
+/// HTTP headers that describe the connection or the request body. The HTTP client sets them, so
+/// users cannot.
 const FRAMING_HEADERS: [&str; 4] = [
     "connection",
     "content-length",

@@ -14,9 +14,9 @@ use crate::arguments::TemplatePortCall;
 use discovery::{Diagnostic, Instance, binding::Binding};
 use net::connector::Address;
 
-/// Maximum number of ServicePorts in one remedy.
+/// Maximum number of ServicePorts that a suggested fix names.
 const SUGGESTED_PORTS_MAX: usize = 4;
-/// ServicePort in remedies for instances that have none.
+/// The example ServicePort in suggested fixes for instances that have none.
 const SERVICE_PORT_EXAMPLE: u16 = 10080;
 /// Ports of servers that do not speak HTTP. Those that HTTP servers use as well, such as 9000 and
 /// 9092, are left out.

@@ -32,7 +32,8 @@ pub(super) enum WrongTarget {
     Possible(Diagnostic),
 }
 
-/// Examines the address in the arguments of a check.
+/// Returns a diagnostic if the address in a check's arguments does not seem to lead to its
+/// instance.
 pub(super) fn diagnose_wrong_target(
     kind: CheckKind,
     instance: &Instance,

@@ -22,7 +22,7 @@ use crate::{
     status::CheckEvidence,
 };
 
-/// Time in which a new container may fail its checks without a line in the log.
+/// How long a new container may fail its health checks before the failure is logged.
 pub(super) const START_PERIOD: Duration = Duration::from_secs(30);
 
 /// The parts of a [`MonitoredInstance`], besides the check state, that are carried over when the
@@ -118,7 +118,7 @@ impl<P: Probe> HealthChecker<P> {
         state
     }
 
-    /// Starts the tasks of an instance.
+    /// Starts an instance's check task and, if needed, the examination of its listening sockets.
     fn start_tasks(
         &mut self,
         instance: Instance,
@@ -137,7 +137,7 @@ impl<P: Probe> HealthChecker<P> {
             Some(container) if instance.service.traits.is_in_project() => {
                 (container.fault_in_project(&plan.sockets), None)
             }
-            // The known fault stands until the new examination has a result.
+            // Keep the known fault until the container's sockets have been examined again.
             Some(container) => {
                 let watch = container.examine_until_open(self.generation, self.examined_tx.clone());
                 let examination = AbortOnDropHandle::new(sys::task::spawn(watch));
@@ -189,7 +189,8 @@ impl<P: Probe> HealthChecker<P> {
         crashed.unwrap_or(update)
     }
 
-    /// State of an instance without results of its own: that of its predecessor, if it has one.
+    /// Returns the initial check state of a new instance: a copy of its predecessor's state, if it
+    /// replaces one.
     fn inherited_state(&self, predecessor: Option<&str>) -> CheckState {
         let former = predecessor.and_then(|id| self.monitored.get(id));
         let mut state = former.map_or_else(CheckState::new, |former| former.state.clone());

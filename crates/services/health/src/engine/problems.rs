@@ -19,7 +19,7 @@ impl MonitoredInstance {
             self.start_reporter.set_unlogged(None);
             return self.reporter.set(None);
         }
-        // The last failure stands until the instance has passed often enough.
+        // Keep reporting the last failure until the instance has passed enough checks to be alive.
         let has_passed = self.last.as_ref().is_some_and(|last| last.healthy);
         if has_passed
             && self.state.status == Status::Unhealthy
@@ -55,7 +55,8 @@ impl MonitoredInstance {
         Some(problem.fix(&fault.remedy))
     }
 
-    /// The notices that are warnings.
+    /// Returns the diagnostics about the check that are reported as warnings: all but the notice
+    /// that the default check is used.
     pub(super) fn notices(&self) -> impl Iterator<Item = &Diagnostic> {
         self.plan.notices.iter().chain(&self.findings.notice)
     }

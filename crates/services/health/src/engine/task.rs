@@ -22,7 +22,7 @@ use crate::{
 const PORT_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const PORT_BACKOFF_MAX: Duration = Duration::from_secs(3);
 
-/// Message of a task.
+/// A message from an instance's check task to the health checker.
 pub(super) enum TaskReport {
     Checked(Box<CheckOutcome>),
     /// The named ports that refuse connections.
