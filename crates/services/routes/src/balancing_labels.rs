@@ -16,10 +16,10 @@ use super::{Endpoint, PortKey, port_ownership::ClaimRank};
 pub struct Balancing {
     /// The session affinity; `None` if it is not set or does not suit the proxy mode.
     pub sticky: Option<StickyMode>,
-    /// Whether connections are closed once their instance leaves
-    /// [`Routes::retained_instances`](super::Routes::retained_instances).
+    /// Whether the service has `OnUnhealthy=close`: connections are closed once their instance
+    /// leaves [`Routes::retained_instances`](super::Routes::retained_instances).
     pub closes: bool,
-    /// Draining instances, which get the requests whose cookies name them.
+    /// Draining instances. They still get the requests whose sticky-session cookie refers to them.
     pub draining: Vec<Endpoint>,
     /// Healthy backups that get no traffic. For display only.
     pub standby: Vec<Endpoint>,

@@ -18,7 +18,7 @@ const PORTS_PER_PAGE: u16 = 64;
 
 type Page<T> = BTreeMap<u16, Arc<T>>;
 
-/// Values by port, in the order of the ports.
+/// A copy-on-write map from port numbers to shared values, sorted by port.
 #[derive(Debug)]
 pub struct PortMap<T> {
     /// Pages by page number. No page is empty.

@@ -9,7 +9,7 @@ use super::{NamedServices, RouteExclusion, instance_token};
 
 /// Maximum number of hosts that a problem names.
 const NAMED_HOSTS_MAX: usize = 4;
-/// The component name of problems that put data at risk. An alert matches the failures with this
+/// The component name of problems that put data at risk. An alerting rule selects failures by this
 /// name.
 pub const DATA_PROBLEM_COMPONENT: &str = "data";
 

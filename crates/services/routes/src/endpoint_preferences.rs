@@ -10,14 +10,14 @@ use super::{
     locality::{LocalityMap, LocalityPreference},
 };
 
-/// Identity of a route.
+/// Identifies a route: by its ServicePort, or by a project service's name and port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RouteKey {
     ServicePort(PortKey),
     Named(String, PortKey),
 }
 
-/// State of the routes with a preference for near instances.
+/// The locality state of all routes that prefer nearby instances.
 #[derive(Debug, Default)]
 pub(super) struct EndpointPreferences {
     by_route: BTreeMap<RouteKey, LocalityPreference>,

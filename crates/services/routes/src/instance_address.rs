@@ -6,7 +6,8 @@ use catalog::{LocalHost, Port, Protocol, Service};
 
 use super::{ExclusionReason, TunnelTarget};
 
-/// Returns the address of a port as its record has it.
+/// Returns a port's protocol and address from its service record, or the reason why it cannot
+/// receive traffic.
 pub(super) fn target_from_record(
     service: &Service,
     port: &Port,

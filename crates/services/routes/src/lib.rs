@@ -86,7 +86,8 @@ use std::{
 use catalog::{AddressOwnership, Port, Protocol, ProxyMode, Snapshot};
 use serde::{Deserialize, Serialize};
 
-/// Input of the data planes, derived from one snapshot.
+/// This host's routing table, derived from one catalog snapshot. Every data plane is configured
+/// from it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Routes {
     /// Routes of TCP ports by ServicePort, including the vacant ones. Consecutive `Routes` share
@@ -94,7 +95,7 @@ pub struct Routes {
     pub by_port: PortMap<Route>,
     /// Routes of UDP ports by ServicePort. Their mode is `tcp`, since datagrams pass unchanged.
     pub udp: PortMap<Route>,
-    /// Routes of the services of projects.
+    /// Routes to the services of multi-host Compose projects, by service name.
     pub named: Arc<NamedServices>,
     /// Prometheus scrape targets: the ports of each individual instance of a project.
     pub scrapes: Arc<ScrapeTargets>,
@@ -108,8 +109,9 @@ pub struct Routes {
     /// data). Connections to a home stay open as long as its token is in this set, even if the
     /// instance is unhealthy.
     pub homes: Arc<BTreeSet<u64>>,
-    /// Vacant ports in tcp mode, which have no route. Their clients must be refused explicitly,
-    /// since a process on this host may listen on the same port number.
+    /// ServicePorts that have no route: those in tcp mode without an endpoint, and those whose
+    /// claims are all waiting. Their clients must be refused explicitly, since a process on this
+    /// host may listen on the same port number.
     pub vacant: Arc<BTreeMap<PortKey, PortPlacement>>,
     /// The routes that TCP ports will have once traffic has fully ramped back up to their nearby
     /// instances.
@@ -120,17 +122,18 @@ pub struct Routes {
     /// Address of this host in the cluster, if known. Instances receive it as the client address of
     /// local clients.
     pub host: Option<IpAddr>,
-    /// Keys and targets of tunnels.
+    /// The tunnel keys, and the ports to which incoming tunnels may connect.
     pub tunnels: Arc<Tunnels>,
     /// Version of the routes. It increases with each change, even across agent restarts, so that a
     /// data plane can tell which routes it has.
     pub number: u64,
 }
 
-/// ServicePort of a protocol. TCP and UDP ports of one number are independent.
+/// A protocol and a port number. TCP and UDP ports with the same number are independent.
 pub type PortKey = (Protocol, u16);
 
-/// Traffic to one ServicePort. [`wire_format`] encodes it for proxy processes.
+/// Where and how the traffic to one ServicePort is sent. [`wire_format`] encodes routes for proxy
+/// processes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Route {
     /// The service that owns the port.
@@ -152,7 +155,8 @@ pub struct Route {
     /// Whether an instance has a private port or needs a tunnel, healthy or not. Only the built-in
     /// proxy serves such routes.
     pub is_private: bool,
-    /// Present if an instance has `Sticky`, `SidecarBackup` or `OnUnhealthy`.
+    /// The load-balancing settings; `None` unless an instance has the label `Sticky`,
+    /// `SidecarBackup` or `OnUnhealthy`.
     pub balancing: Option<Box<Balancing>>,
     /// For a stateful service, its recorded home: the host that holds its data.
     pub home: Option<String>,
@@ -193,7 +197,8 @@ impl Route {
         Some(data_homes::home_token(&self.service, home))
     }
 
-    /// See [`Balancing::draining`].
+    /// Returns the draining instances that still serve their sticky sessions
+    /// ([`Balancing::draining`]).
     pub fn draining_endpoints(&self) -> &[Endpoint] {
         self.balancing
             .as_ref()
@@ -206,20 +211,21 @@ impl Route {
     }
 }
 
-/// Destination of traffic.
+/// One instance to which a route sends traffic, and how this host connects to it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Endpoint {
     /// Host of the instance.
     pub hostname: String,
     /// ID of the instance.
     pub id: String,
-    /// Address to which this host connects: that of the instance for this port, or that of a
-    /// tunnel.
+    /// The address to which this host connects: the instance's own address and port, or the tunnel
+    /// address of the instance's host.
     pub address: SocketAddr,
     /// The instance behind the tunnel, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel: Option<TunneledPort>,
-    /// See [`TunnelTarget::residence`].
+    /// For a private port on this host, identifies the container that owns the address
+    /// ([`TunnelTarget::residence`]).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub residence: Option<AddressOwnership>,
     /// Share of the traffic relative to the other endpoints of the route, 1 to 255.
@@ -227,7 +233,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// See [`instance_token`].
+    /// Returns the instance's identity in cookies and hashes; see [`instance_token`].
     pub fn token(&self) -> u64 {
         instance_token(&self.hostname, &self.id)
     }
@@ -254,7 +260,8 @@ impl Endpoint {
 /// An instance that is left out of a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteExclusion {
-    /// Requested ServicePort; 0 for the named ports of the instance.
+    /// The ServicePort that the instance claims; 0 if the exclusion concerns its named ports or the
+    /// whole instance.
     pub service_port: u16,
     /// Protocol of the port.
     pub protocol: Protocol,
@@ -277,7 +284,7 @@ pub enum ExclusionReason {
     PortReserved,
     /// The ProxyMode is unknown.
     UnknownMode(String),
-    /// The mode (given here) differs from that of the service.
+    /// The instance's proxy mode (given here) differs from that of its service.
     ModeDiffers(ProxyMode),
     /// The port's IP (given as text) is empty, not an address, or not the address of a single host.
     NoAddress(String),
@@ -334,7 +341,7 @@ impl fmt::Display for ExclusionReason {
 }
 
 impl Routes {
-    /// Returns the routes with an endpoint, by ServicePort.
+    /// Returns the TCP routes that have an endpoint, by ServicePort.
     pub fn served_routes(&self) -> impl Iterator<Item = (u16, &Arc<Route>)> {
         let by_port = self.by_port.iter().map(|(port, route)| (*port, route));
         by_port.filter(|(_, route)| !route.is_vacant())

@@ -40,7 +40,7 @@ const RAMP_UP_STEPS: u32 = 5;
 /// from the shares. The kernel has 1,024 round-robin slots per service.
 const WEIGHT_MAX: f64 = 255.0;
 const WEIGHTS_SUM: f64 = 1000.0;
-/// Degrees of distance: on the same host, in the same zone, in the same region, elsewhere.
+/// Number of locality tiers: on the same host, in the same zone, in the same region, elsewhere.
 const TIER_COUNT: usize = 4;
 
 /// Cumulative share of the requests that goes to the instances within each distance.
@@ -165,7 +165,7 @@ impl LocalityPreference {
             for ((part, before), wanted) in self.parts.iter_mut().zip(before).zip(wanted) {
                 *part = wanted.min(before + (wanted - before).max(0.0) * progress);
             }
-            // The widest tier always covers all requests.
+            // The widest tier, the cluster, always covers all requests.
             self.parts[TIER_COUNT - 1] = 1.0;
         } else {
             self.ramp_up = None;
@@ -191,7 +191,8 @@ struct EndpointLoad {
     /// The load assigned to the endpoint so far, and its remaining capacity.
     load: f64,
     capacity: f64,
-    /// First the endpoint's capacity for this host's requests, later the share that it gets.
+    /// The endpoint's capacity for this host's requests. [`TrafficSplit::apply_weights`] turns it
+    /// into the endpoint's share of those requests.
     share: f64,
 }
 

@@ -27,14 +27,15 @@ use super::{
 #[derive(Debug, Default)]
 pub(super) struct ServiceInstances {
     pub(super) offers: Vec<InstancePorts>,
-    /// Claims of UDP ports, and of TCP ports by the instances with the service's mode.
+    /// The instances' claims, by ServicePort. TCP claims only count if the instance has the
+    /// service's proxy mode.
     pub(super) claims: BTreeMap<PortKey, Vec<Claim>>,
     pub(super) excluded: Vec<RouteExclusion>,
     /// This service's entries in [`Routes::retained_instances`](super::Routes::retained_instances).
     pub(super) retained_instances: Vec<u64>,
     /// This service's entries in [`Routes::former_addresses`](super::Routes::former_addresses).
     pub(super) former_addresses: Vec<(u64, IpAddr)>,
-    /// See [`NamedService::home`].
+    /// The host that holds the service's data, if the service is stateful ([`NamedService::home`]).
     home: Option<String>,
     is_home_recorded: bool,
 }
@@ -43,7 +44,8 @@ pub(super) struct ServiceInstances {
 #[derive(Debug)]
 pub(super) struct InstancePorts {
     pub(super) service: Arc<Service>,
-    /// Set if the instance's host is [silent](catalog::SilentHost).
+    /// The stage of the host's silence, if the instance's host was just declared dead but may
+    /// return ([`catalog::SilentHost`]).
     pub(super) silence: Option<SilenceStage>,
     pub(super) mode: Option<ProxyMode>,
     pub(super) addresses: Vec<(PortKey, OfferedPort)>,
@@ -64,7 +66,7 @@ pub(super) struct Claim {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OfferedPort {
     pub(super) destination: Destination,
-    /// See [`Route::is_private`].
+    /// Whether the port is private or needs a tunnel; see [`Route::is_private`].
     pub(super) is_private: bool,
     pub(super) claim_state: ClaimState,
 }
@@ -107,7 +109,7 @@ impl ServiceInstances {
             && self.records().all(|instance| instance.traits.is_backup())
     }
 
-    /// Returns the route of a port with these claims of the service.
+    /// Builds the route of one of the service's ports from its instances' `claims` on that port.
     pub(super) fn build_route(&self, name: &str, protocol: Protocol, claims: &[Claim]) -> Route {
         let mut modes = claims.iter().filter_map(|claim| claim.service.mode());
         let first = modes.next().filter(|_| protocol == Protocol::Tcp);
@@ -380,7 +382,7 @@ pub fn public_tcp_addresses(service: &Arc<Service>) -> Vec<(u16, SocketAddr)> {
         .collect()
 }
 
-/// Returns the sorted endpoints of some claims.
+/// Returns the sorted endpoints of the claims whose instance satisfies `is_wanted`.
 fn sorted_endpoints(claims: &[Claim], is_wanted: impl Fn(&Service) -> bool) -> Vec<Endpoint> {
     let wanted = claims.iter().filter(|claim| is_wanted(&claim.service));
     let mut endpoints = Vec::from_iter(wanted.map(|claim| Endpoint {
@@ -396,7 +398,8 @@ fn sorted_endpoints(claims: &[Claim], is_wanted: impl Fn(&Service) -> bool) -> V
     endpoints
 }
 
-/// Instances may differ in their locality policy; that of the oldest one applies.
+/// Returns a route's locality policy. If the instances disagree, the oldest instance's policy
+/// applies.
 pub(super) fn locality_policy(claims: &[Claim]) -> Option<LocalityPolicy> {
     let oldest = claims
         .iter()

@@ -30,7 +30,7 @@ pub use self::{
 };
 use super::ExclusionReason;
 
-/// Strength of the claim of an instance, the strongest first.
+/// Sort key for instances that claim the same ServicePort. The strongest claim sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ClaimRank<'a> {
     claim_state: ClaimState,
@@ -60,7 +60,7 @@ pub(super) fn owning_service<'a>(
     (claim_state != ClaimState::Waiting).then_some(&record.name)
 }
 
-/// Returns the mode of a service with these claims of TCP ports.
+/// Returns a service's proxy mode: that of the instance with the strongest TCP claim.
 pub(super) fn winning_proxy_mode<'a>(
     claims: impl Iterator<Item = (ClaimState, &'a Service)>,
 ) -> Option<ProxyMode> {

@@ -52,14 +52,14 @@ pub enum PortPlacement {
     },
     /// The built-in proxy, even if HAProxy or Envoy is in use.
     Builtin {
-        /// [`Intake::Steered`], or the same as `fallback`.
+        /// The interception mode to try first: [`Intake::Steered`], or the same as `fallback`.
         preferred: Intake,
         /// The interception mode if the kernel refuses to steer, or for an older proxy release that
         /// cannot.
         fallback: Intake,
     },
-    /// HAProxy or Envoy. The built-in proxy gets this in place of `AnyProxy`, and follows the route
-    /// only for its open connections.
+    /// HAProxy or Envoy serves the port. The built-in proxy receives this value in place of
+    /// `AnyProxy`, and only uses the route for its open connections.
     External,
 }
 
@@ -139,7 +139,8 @@ enum PortNumberUse {
     AtBindAddress,
 }
 
-/// Returns the placement of `port`. `previous` is that of its route, if it has one.
+/// Decides which proxy serves `port`, and how clients reach it. `previous` is the placement in the
+/// port's current route, if it has one.
 pub(super) fn decide_placement(
     port: PortKey,
     claimants: &[Claimant<'_>],
@@ -178,7 +179,8 @@ pub(super) fn decide_placement(
     }
 }
 
-/// See [`Route::is_private`](super::Route::is_private).
+/// Whether a route is private: this host is private, or one of the owner's instances has a private
+/// port or needs a tunnel ([`Route::is_private`](super::Route::is_private)).
 pub(super) fn is_private(claimants: &[Claimant<'_>], host: &LocalHost) -> bool {
     host.is_private || claimants.iter().any(|claimant| claimant.makes_private)
 }

@@ -52,7 +52,7 @@ pub struct NamedService {
     pub tcp_hosts: BTreeSet<String>,
 }
 
-/// State of a service, which is that of its best instance.
+/// Whether this host can reach a healthy instance of a service. The best instance decides.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Availability {
@@ -92,7 +92,7 @@ pub(super) fn accepts_as_fallback(instance: &Service, (protocol, number): PortKe
 }
 
 impl NamedService {
-    /// Whether an instance takes the clients of a port.
+    /// Whether the port has an endpoint that is not known to refuse connections.
     pub fn serves(&self, port: PortKey) -> bool {
         self.route(port).is_some_and(|route| !route.is_vacant()) && !self.refused.contains(&port)
     }

@@ -122,7 +122,7 @@ impl Router {
     pub(super) fn apply_snapshot_at(&mut self, snapshot: &Snapshot, now: Instant) -> &Routes {
         let nothing = Snapshot::empty("", "");
         let older = self.seen.take().unwrap_or(nothing);
-        // Names of the services whose offers have changed.
+        // Names of the services whose offered ports have changed.
         let mut names = std::mem::take(&mut self.due_names);
         // An instance has the same record whether its host is silent or alive, so remove each old
         // offer before adding the new one.
@@ -308,7 +308,8 @@ impl Router {
         is_host_only(port, target, &self.host, self.is_loopback_shared)
     }
 
-    /// Collects the keys, and the ports to which tunnels may lead.
+    /// Rebuilds [`Routes::tunnels`]: the tunnel keys, and the ports to which incoming tunnels may
+    /// connect.
     fn update_tunnels(&mut self, snapshot: &Snapshot) {
         let guest_targets = guest_targets(&self.services, &self.host, &snapshot.hostname);
         let mut tunnels = Tunnels {
@@ -534,7 +535,7 @@ fn has_address_in(service: &Service, addresses: &BTreeSet<IpAddr>) -> bool {
     ports.any(|port| Service::address_of(port).is_some_and(|ip| addresses.contains(&ip)))
 }
 
-/// Returns the instances behind the claims of a port, which are listed by service.
+/// Returns the instances that claim a port. `claims` holds the port's claims, grouped by service.
 fn claimants_of<'a>(
     claims: &[(&str, &'a Vec<Claim>)],
     owner: Option<&str>,

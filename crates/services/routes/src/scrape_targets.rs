@@ -25,7 +25,7 @@ const SCRAPE_PORT: u16 = 27777;
 /// Targets by the name of their service. No entry is empty.
 pub type ScrapeTargets = BTreeMap<String, Arc<Vec<ScrapeTarget>>>;
 
-/// One TCP port of one instance.
+/// A Prometheus scrape target: one TCP port of one instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScrapeTarget {
@@ -33,7 +33,7 @@ pub struct ScrapeTarget {
     pub hostname: String,
     /// ID of the instance.
     pub id: String,
-    /// See [`Service::version`].
+    /// The version of the instance's image; see [`Service::version`].
     pub version: String,
     /// Port inside the container.
     pub port: u16,
@@ -89,7 +89,8 @@ pub(super) fn service_scrape_targets(
             targets.push(ScrapeTarget::new(&offer.service, port, way));
         }
     }
-    // The instances of a silent host are in both lists.
+    // A silent host (just declared dead, but may return) has its instances both among the offers
+    // and among the dead hosts' instances, so skip duplicates.
     let offers = instances.map_or(&[][..], |instances| &instances.offers);
     let is_offered = |lost: &Service| {
         let mut offered = offers.iter().map(|offer| &offer.service);

@@ -20,14 +20,16 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::ExclusionReason;
 
-/// Address to which a proxy connects, with the instance behind it if that is a tunnel.
+/// Where a proxy connects to reach an instance: either the instance's own address, or a tunnel and
+/// the port behind it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Destination {
-    /// Address of the instance, or of its host's tunnels.
+    /// The instance's address, or the address at which its host accepts tunnels.
     pub address: SocketAddr,
     /// The instance behind the tunnel, if there is one.
     pub tunnel: Option<TunneledPort>,
-    /// See [`TunnelTarget::residence`].
+    /// For a private port on this host, identifies the container that owns the address
+    /// ([`TunnelTarget::residence`]).
     pub residence: Option<AddressOwnership>,
 }
 
@@ -36,18 +38,20 @@ pub struct Destination {
 pub struct TunneledPort {
     /// Address of the instance on its own host. For display only.
     pub address: SocketAddr,
-    /// Hash of host, service, protocol and address, the same in all versions. A container of
-    /// another service that gets the address has another tag.
+    /// Identifies the port to the receiving host: a hash of host, service, protocol and address,
+    /// the same in all versions. A container of another service that gets the address has another
+    /// tag.
     pub tag: u64,
 }
 
-/// Input of the built-in proxy for tunnels and private ports.
+/// The built-in proxy's configuration for tunnels and private ports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tunnels {
     /// Valid keys, the preferred one first. Without one, this host has no tunnels.
     pub keys: Vec<TunnelKey>,
-    /// See [`LocalHost::tunnel_trust`].
+    /// This host's tunnel key pair, the keys of expelled hosts, and the admitted guests
+    /// ([`LocalHost::tunnel_trust`]).
     #[serde(skip_serializing_if = "TunnelTrust::is_empty")]
     pub trust: TunnelTrust,
     /// Ports of this host's instances, by tag. Unhealthy ones count: another host may still route
@@ -58,7 +62,8 @@ pub struct Tunnels {
     pub guest_targets: BTreeMap<u64, GuestTarget>,
     /// Whether another host or a guest would use a tunnel for one of the targets.
     pub is_expected: bool,
-    /// See [`LocalHost::namespaces`].
+    /// The network namespaces of containers that can only be reached from inside, by IP address
+    /// ([`LocalHost::namespaces`]).
     pub namespaces: BTreeMap<IpAddr, NetworkNamespace>,
 }
 
@@ -138,7 +143,7 @@ impl From<TunnelTarget> for Destination {
     }
 }
 
-/// `10.0.0.2:32768`, or `172.17.0.2:80 via 10.0.0.2:7946`.
+/// Formats as `10.0.0.2:32768`, or `172.17.0.2:80 via 10.0.0.2:7946`.
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(tunnel) = self.tunnel {

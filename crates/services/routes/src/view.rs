@@ -15,7 +15,8 @@ use super::{
     project_problems,
 };
 
-/// The state shared by all readers. Its version is the catalog's.
+/// A catalog snapshot and the routes derived from it, shared by all readers. Its version is the
+/// catalog's.
 #[derive(Debug, Clone)]
 pub struct View {
     /// Snapshot of the catalog.
@@ -99,13 +100,14 @@ impl RouteDeriver {
         self
     }
 
-    /// Time at which the routes of the last snapshot change.
+    /// Returns when the routes next change without a new snapshot, at a step of a locality ramp-up.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.router.next_deadline(Instant::now())
     }
 
-    /// Returns the routes of a snapshot for this host. Reports exclusions, split data and
-    /// backup-only services as problems.
+    /// Returns the routes of a snapshot for this host. Also reports problems: excluded instances,
+    /// services with data on several hosts or with only backups, and those of this host's Compose
+    /// projects.
     pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
         self.router.set_host(host);
         let newest = self.router.apply_snapshot(snapshot);
@@ -150,7 +152,7 @@ impl RouteDeriver {
     }
 }
 
-/// Waits until routing begins; `None` if the writer ends before.
+/// Waits until routing begins; `None` if the catalog writer exits first.
 pub async fn wait_for_routing(views_rx: &mut watch::Receiver<Arc<View>>) -> Option<()> {
     views_rx
         .wait_for(|view| view.is_routing)

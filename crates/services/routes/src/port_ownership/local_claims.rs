@@ -45,18 +45,20 @@ use super::{
 };
 use crate::instance_address::{is_host_only, is_loopback, target_from_record};
 
-/// State of a claim of this host. Its serialised form is part of a state file.
+/// The state of one of this host's claims on a ServicePort. Its serialised form is part of a state
+/// file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LocalClaimState {
     /// The claim holds the port, but no instance has passed a check yet. Records show this as
     /// `Holding`, so that they do not change for uncontested ports.
     Untried,
-    /// See [`ClaimState::Holding`].
+    /// The claim holds the port ([`ClaimState::Holding`]).
     Holding,
-    /// See [`ClaimState::Acting`].
+    /// The claim holds the port until the lost host of the previous holder returns
+    /// ([`ClaimState::Acting`]).
     Acting,
-    /// See [`ClaimState::Waiting`].
+    /// The claim waits for the port to become free ([`ClaimState::Waiting`]).
     Waiting,
 }
 
@@ -79,10 +81,10 @@ impl LocalClaimState {
     }
 }
 
-/// An instance of this host that makes a claim.
+/// An instance on this host that claims a ServicePort.
 #[derive(Debug)]
 pub struct LocalClaimant<'a> {
-    /// The instance.
+    /// The instance's service record.
     pub service: &'a Service,
     /// The workload behind the instance, used to recognise it after a rename.
     pub program: Workload<'a>,
@@ -96,7 +98,7 @@ pub struct LocalClaimant<'a> {
     pub is_found_at_start: bool,
 }
 
-/// Result of the check of a [`LocalClaimant`], the best first.
+/// The health check result of a [`LocalClaimant`]. The best result sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClaimCheckResult {
     /// The instance can serve.
@@ -155,7 +157,7 @@ struct ClaimReservations {
 }
 
 impl LocalClaims {
-    /// Creates the table of a host, with the local states that its previous agent has stored.
+    /// Creates a host's claim table, starting from the claim states that its previous agent stored.
     pub fn new(
         hostname: &str,
         stored: impl IntoIterator<Item = (PortClaim, LocalClaimState)>,
@@ -288,7 +290,7 @@ impl LocalClaims {
         due
     }
 
-    /// Time of the next result of [`LocalClaims::take_due`].
+    /// Returns when the next wait ends, so that [`LocalClaims::take_due`] has a claim to return.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.waits.deadlines().next().map(|(until, _)| *until)
     }
@@ -334,7 +336,7 @@ impl LocalClaims {
             // Rules 1 and 5. A new claim waits whatever its age, or an old container that starts
             // again would take the port.
             Some((_, holder)) => !may_contend(holder) || survey.outranks(wanted, contenders),
-            // Rule 2.
+            // Rule 2: without a holder, only another service's reservation blocks a new claim.
             None => !is_established && reserved.conflicting.is_some(),
         };
         let decided = match is_blocked {
@@ -479,7 +481,7 @@ impl LocalClaims {
         }
     }
 
-    /// Returns the claims of a record that count on this host.
+    /// Returns a record's claims, except those on ports that only another host can route to.
     fn valid_claims(&self, record: &Service) -> impl Iterator<Item = (PortClaim, ClaimState)> {
         let is_here = record.hostname == self.hostname;
         let claims = Self::claims_of(record);
@@ -571,7 +573,8 @@ impl ClaimScan<'_> {
     }
 }
 
-/// Returns the claim of a port, if it can receive traffic.
+/// Returns the port's claim on its ServicePort; `None` if it has no ServicePort or cannot receive
+/// traffic.
 fn claim_of<'a>(record: &Service, port: &'a Port) -> Option<(PortClaim, &'a Port)> {
     let claim = PortClaim::from_port(record, port)?;
     target_from_record(record, port, claim.protocol).ok()?;

@@ -15,12 +15,12 @@ pub const RESERVATION_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of reservations. Beyond this, freed ports are not reserved.
 const RESERVATIONS_MAX: usize = 1 << 17;
 
-/// The claim of a holder that has gone.
+/// Keeps a ServicePort for its service after the instance that held it has gone.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reservation {
     claim_state: ClaimState,
     pub(super) until: Instant,
-    /// Whether the holder's host is lost, and may still be running it.
+    /// Whether contact with the holder's host was lost, so that the holder may still be running.
     pub(super) is_holder_lost: bool,
     /// Whether the service has the default name, its image reference, which changes with each
     /// version.
