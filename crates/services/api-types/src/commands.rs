@@ -38,8 +38,8 @@ pub struct Commanded {
 /// containers.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Turn {
-    /// `granted`: this host has the lock for 15 s. `held`: another host has it. `failed`: a host
-    /// that must grant it did not respond.
+    /// The outcome of the request. `granted`: this host has the lock for 15 s. `held`: another host
+    /// has it. `failed`: a host that must grant it did not respond.
     #[schemars(extend("enum" = TurnOutcome::WORDS))]
     pub outcome: TurnOutcome,
     /// Reason why the lock was not granted.
@@ -98,8 +98,9 @@ pub struct Applied {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "Wait")]
 pub struct Waited {
-    /// `confirmed`: every host has confirmed. `unconfirmed`: not every host. `unhealthy`: an instance is not healthy, or has
-    /// not gone. `excluded`: a healthy instance is left out of a route. `missing`: there are fewer instances.
+    /// The outcome of the wait. `confirmed`: every host has confirmed. `unconfirmed`: some host has
+    /// not. `unhealthy`: an instance is not healthy, or has not gone. `excluded`: a healthy
+    /// instance is left out of a route. `missing`: there are fewer instances.
     #[schemars(extend("enum" = WaitOutcome::WORDS))]
     pub outcome: WaitOutcome,
     pub instances: Vec<WaitedInstance>,
@@ -117,7 +118,7 @@ pub struct Waited {
 pub struct WaitedInstance {
     #[serde(flatten)]
     pub instance: Instance,
-    /// Evidence of its failed check, or the reason why it is not routed.
+    /// The result of the instance's failed health check, or the reason why it is not routed.
     pub reason: Option<String>,
     /// True for a healthy backup that gets no traffic; otherwise missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -21,14 +21,14 @@ pub struct Homes {
 /// The host that has the data of a service, and gets all its callers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Home {
-    /// `PROJECT/SERVICE`.
+    /// The service's name, as `PROJECT/SERVICE`.
     pub service: String,
     pub host: String,
-    /// Whether that host is a member now.
+    /// Whether `host` is currently a cluster member.
     pub is_member: bool,
     /// Sequence number of the decision that chose this home. The highest one applies.
     pub generation: u64,
-    /// `first-start`, `oldest`, `rename`, `move`, `restore` or `command`.
+    /// Why this host was chosen: `first-start`, `oldest`, `rename`, `move`, `restore` or `command`.
     #[schemars(with = "String")]
     pub reason: HomeReason,
     /// Time of the decision, on the host that made it.
@@ -53,9 +53,9 @@ pub struct EngineIdentity {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct HomeChange {
     pub service: String,
-    /// The home now; null if it is forgotten.
+    /// The host that now holds the service's data; null if the command removed the home.
     pub host: Option<String>,
-    /// The home before the command.
+    /// The host that was the service's home before the command.
     pub previous: Option<String>,
     /// Agents that did not respond, or could not store the decision. They learn it later from the
     /// others.

@@ -43,7 +43,8 @@ pub struct Instance {
     /// Timestamp of the record, by the clock of its host.
     #[schemars(with = "Timestamp")]
     pub updated: String,
-    /// `http`, `tcp` or `ws`. Other values in a record are returned unchanged, but not routed.
+    /// The proxy mode: `http`, `tcp` or `ws`. Other values in a record are returned unchanged, but
+    /// not routed.
     pub mode: Mode,
     #[schemars(range(min = 1))]
     pub weight: u8,
@@ -51,10 +52,11 @@ pub struct Instance {
     /// Value of the instance's `Sticky` label; missing without that label.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sticky: Option<String>,
-    /// True with the label `SidecarBackup`; otherwise missing.
+    /// True if the instance is a backup (label `SidecarBackup`); otherwise missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub backup: bool,
-    /// True with the label `OnUnhealthy=close`; otherwise missing.
+    /// True if connections are closed when the instance turns unhealthy (label
+    /// `OnUnhealthy=close`); otherwise missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub closes: bool,
     /// The instance's Compose project; only present for an instance of `sidecar compose`.
@@ -68,7 +70,7 @@ pub struct Instance {
 pub struct ProjectPart {
     /// Name of the project.
     pub name: String,
-    /// Services of its Compose file. Those that were added later may be missing.
+    /// The services in the project's Compose file. Those that were added later may be missing.
     pub services: Vec<String>,
     /// Whether the instance stores data on its host.
     pub data: bool,
@@ -78,7 +80,7 @@ pub struct ProjectPart {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Port {
-    /// `tcp` or `udp`.
+    /// The port's protocol: `tcp` or `udp`.
     #[serde(rename = "type")]
     pub kind: Transport,
     pub port: u16,
@@ -86,8 +88,9 @@ pub struct Port {
     /// stand-ins forward to.
     pub service_port: u16,
     pub ip: String,
-    /// Only for a private port, whose address is valid on its own host alone: `tunnel` if other hosts reach it through a
-    /// tunnel, `local` if its host has no gossip key.
+    /// How a private port (one whose address is only valid on its own host) is reached; missing for
+    /// other ports. `tunnel` if other hosts reach it through a tunnel, `local` if its host has no
+    /// gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub private: Option<PrivateAccess>,
     /// True for a named port that its container does not declare; otherwise missing.
@@ -260,9 +263,10 @@ pub struct InstanceDetail {
 pub struct InstanceRoute {
     pub service_port: u16,
     pub routed: bool,
-    /// `not-alive`, `reserve`, `standby`, `pending`, or the reason of an exclusion; null if the instance is routed.
+    /// Why the instance is not routed: `not-alive`, `reserve`, `standby`, `pending`, or the reason
+    /// of an exclusion; null if the instance is routed.
     pub reason: Option<RouteObstacle>,
-    /// The same reason as a sentence.
+    /// The `reason` as a sentence.
     pub explanation: Option<String>,
 }
 
@@ -271,9 +275,9 @@ pub struct InstanceRoute {
 pub struct Container {
     /// The container's short ID, which is also its instance ID.
     pub id: String,
-    /// Name of its service.
+    /// Name of the container's service.
     pub service: String,
-    /// Status of its instance; null if the agent has no record of it.
+    /// Status of the container's instance; null if the agent has no record of it.
     #[schemars(with = "Option<Status>")]
     pub status: Option<InstanceStatus>,
 }
