@@ -27,14 +27,14 @@ const TOKEN_BYTES_MAX: usize = 512;
 pub const TOKEN_FORMAT_TEXT: &str =
     "16 to 512 letters, digits or characters of -._~+/=, for example from `openssl rand -hex 32`";
 
-/// Source of the tokens.
+/// Where the API tokens come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenSource {
     /// No tokens: no client on another host may change anything.
     None,
     /// Tokens from the configuration itself; they never change.
     Given(Tokens),
-    /// A file that is watched for changes.
+    /// Tokens from a file, which is watched for changes.
     File(PathBuf),
 }
 

@@ -1,7 +1,8 @@
 //! The agent's external interfaces: HTTP API and web UI, metrics, and webhooks.
 //!
 //! They all read snapshots and status values that other parts of the agent publish. Only the
-//! commands in the `http` module change state; they are sent to the catalog writer through a queue.
+//! commands in the `http` module change state; they are passed to the responsible component, such
+//! as the catalog writer.
 
 pub mod api_tokens;
 mod audience;
@@ -22,8 +23,8 @@ use std::io::Write as _;
 use flate2::{Compression, write::GzEncoder};
 
 fn gzip(plain: &[u8]) -> Vec<u8> {
-    // The fastest level: documents shrink to a tenth at any level, and the highest takes ten times
-    // as long.
+    // Use the fastest level: documents shrink to a tenth at any level, and the highest takes ten
+    // times as long.
     let mut encoder = GzEncoder::new(Vec::with_capacity(plain.len() / 8), Compression::fast());
     let compressed = encoder.write_all(plain).and_then(|()| encoder.finish());
     compressed.expect("invariant: writing to a Vec cannot fail")

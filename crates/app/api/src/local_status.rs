@@ -1,6 +1,7 @@
 //! The response of `/api/v2/local`: the status of each component of this agent.
 //!
-//! Each component publishes its own status. No decision depends on it.
+//! Each component publishes its own status. The status is only reported; the agent bases no
+//! decision on it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,19 +23,19 @@ use crate::{
 pub struct LocalStatus {
     /// Returns the problems in the agent's problem registry.
     pub problems: fn() -> Vec<problem::Problem>,
-    /// Sources of services.
+    /// Status of the discovery sources.
     pub sources_rx: watch::Receiver<Sources>,
-    /// Health checks.
+    /// Status of the local instances' health checks.
     pub checks_rx: watch::Receiver<Checks>,
-    /// Webhooks, by name.
+    /// Status of each webhook, by name.
     pub listeners_rx: watch::Receiver<BTreeMap<String, ListenerStatus>>,
     /// Membership of this host in its cluster.
     pub cluster_rx: watch::Receiver<ClusterStatus>,
-    /// The data planes.
+    /// Status reports of the data planes.
     pub planes: Reports,
     /// Traffic statistics of this host's clients.
     pub calls: traffic::HostTraffic,
-    /// The DNS server, if it runs.
+    /// Status of the DNS server, if it runs.
     pub dns: Option<Arc<dns::SharedStatus>>,
 }
 

@@ -40,9 +40,9 @@ pub struct Metrics {
     pub gossip: memberlist::Handle,
     /// Counters of the catalog writer, such as the records received and sent.
     pub counters: Arc<Counters>,
-    /// The status of all parts of the agent.
+    /// The status of each component of the agent.
     pub status: LocalStatus,
-    /// Names of the parts that are not ready yet; empty means ready.
+    /// Names of the agent's components that are not ready yet; empty means ready.
     pub ready_rx: watch::Receiver<Vec<&'static str>>,
     /// Start time of the agent.
     pub started: SystemTime,
@@ -114,7 +114,7 @@ impl Samples<'_> {
     }
 }
 
-/// Additional label of UDP ports.
+/// Label appended to the series of a UDP port.
 const UDP_LABEL: &str = ",protocol=\"udp\"";
 
 /// Escapes a label value.

@@ -14,7 +14,8 @@ use crate::schema::ClusterProblems;
 const SERVICES_NAMED_MAX: usize = 8;
 
 /// Adds warnings about unfinished deploys and stopped services to `document`, skipping containers
-/// that match `is_reported`. Returns the projects whose deploy is in progress or unfinished.
+/// that already have a problem of their own (`is_reported`). Returns the projects whose deploy is
+/// in progress or unfinished.
 pub(super) fn add_deploy_warnings<'a>(
     statuses: &[&'a ServiceStatus],
     is_reported: &dyn Fn(&str) -> bool,

@@ -27,7 +27,8 @@ pub(super) fn is_dropped(status: &ServiceStatus, reports: &HostReports<'_>) -> b
     !status.is_deploying && current.any(|hosts| !hosts.contains(&status.host))
 }
 
-/// Whether none of a host's `statuses` has a running container in the project of `status`.
+/// Whether the project of `status` has no running container on a host. `statuses` are all service
+/// statuses of that host.
 pub(super) fn has_no_running_container(status: &ServiceStatus, statuses: &[ServiceStatus]) -> bool {
     let mut of_project = statuses
         .iter()

@@ -8,7 +8,8 @@ use sys::text::format_list_up_to;
 use super::{differences, dropped_hosts, host_report::HostReport, releases};
 use crate::schema::{ClusterProblem, ClusterProblems};
 
-/// Maximum number of problems of one host, and of all hosts. Failures come first.
+/// Maximum number of problems listed for one host, and for the whole cluster. Failures take
+/// priority over warnings.
 pub(super) const HOST_PROBLEMS_MAX: usize = 32;
 const CLUSTER_PROBLEMS_MAX: usize = 256;
 /// Maximum number of hosts named in one message.
@@ -22,7 +23,7 @@ pub(super) enum HostResponse {
     Unsupported,
 }
 
-/// Merges the hosts' responses. `answers` pairs each with its host name, and includes that of
+/// Merges the hosts' responses. `answers` holds the name and response of each host, including
 /// `own_host`.
 pub(super) fn merge_reports(
     answers: &[(String, HostResponse)],

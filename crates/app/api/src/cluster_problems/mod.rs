@@ -100,7 +100,8 @@ impl ProblemReader {
         }
     }
 
-    /// Returns this host's report. For a confidential problem, it includes only the headline.
+    /// Returns this host's report. A problem whose details may contain a secret is reduced to its
+    /// headline.
     pub async fn local_report(&self, question: &ProblemsQuery) -> HostReport {
         let project = question.project.as_deref();
         let images = async {

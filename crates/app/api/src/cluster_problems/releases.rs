@@ -63,7 +63,8 @@ impl Release {
                 .iter()
                 .any(|digest| other_image.digests.contains(digest));
         let is_unmanaged = |release: &Self| !release.image.is_built && !release.revision.is_known();
-        // A tag such as `latest` may have moved between two pulls of one revision.
+        // Compare pulled images even if the revisions match: a tag such as `latest` may have moved
+        // between the two pulls.
         let must_be_same_image =
             (self.is_pulled() && other.is_pulled()) || is_unmanaged(self) || is_unmanaged(other);
         self.revision.differs_from(&other.revision) || (must_be_same_image && !is_same_image)

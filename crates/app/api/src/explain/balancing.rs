@@ -133,7 +133,7 @@ pub(super) fn standby_step(route: &Route, instance: &Instance) -> Option<Finding
     })
 }
 
-/// Whether a cookie is named like those of web frameworks: `JSESSIONID`, `PHPSESSID`,
+/// Whether a cookie is named like the session cookie of a web framework: `JSESSIONID`, `PHPSESSID`,
 /// `connect.sid`, or Socket.IO's `io`.
 fn is_session_cookie(cookie: &str) -> bool {
     let cookie = cookie.to_ascii_lowercase();

@@ -24,8 +24,8 @@ use crate::schema::{
 /// Timeout for listing the Docker daemon's containers.
 const CONTAINER_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The API responses of one agent. They are fetched one after another, so they may be slightly
-/// inconsistent.
+/// The API responses of one agent, from which an explanation is built. They are fetched one after
+/// another, so they may be slightly inconsistent.
 #[derive(Debug, Default)]
 pub struct ExplainContext {
     pub overview: Overview,
@@ -140,7 +140,7 @@ impl ExplainContext {
         check.filter(|_| !instance.is_gone())
     }
 
-    /// Returns the routes of a service, of all kinds.
+    /// Returns all routes of a service: TCP, UDP, and those of its Compose project.
     pub(super) fn routes_of(&self, service: &str) -> impl Iterator<Item = &Route> {
         let all = &self.routes;
         let routes = all
@@ -155,13 +155,14 @@ impl ExplainContext {
         self.hosts.iter().find(|host| host.name == name)
     }
 
-    /// Returns the problem that says that the agent's whole host is drained.
+    /// Returns the agent's "host is drained" problem, if its whole host is drained.
     pub(super) fn host_drain_problem(&self) -> Option<&Problem> {
         let mut problems = self.local.problems.iter();
         problems.find(|problem| problem.code == Some(Code::HostDrained))
     }
 
-    /// Returns the problem that says that other hosts cannot connect to the agent.
+    /// Returns the agent's problem about its advertised address, if other hosts cannot connect to
+    /// it.
     pub(super) fn unreachable_address_problem(&self) -> Option<&Problem> {
         let mut problems = self.local.problems.iter();
         problems.find(|problem| problem.part == "address")
@@ -175,7 +176,7 @@ impl ExplainContext {
         is_starting.then(|| format!("the agent has just started and waits for: {awaited}"))
     }
 
-    /// Adds the command that explains an instance on its own host.
+    /// Adds to `problem` the `sidecar explain` command that asks the instance's own host.
     pub(super) fn suggest_remote_explain(&self, instance: &Instance, problem: Problem) -> Problem {
         let command = format!("sidecar explain {}", shell_quote(&instance.id));
         // Suggest no API address to a guest (a `sidecar connect` client outside the cluster): it is

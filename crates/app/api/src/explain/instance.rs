@@ -26,7 +26,8 @@ pub(super) fn explain(instance: &Instance, world: &ExplainContext) -> Part {
     steps.extend([record_step(instance, world), host_step(instance, world)]);
     steps.extend(world.unreachable_peer_steps(Mark::Failed, |peer| peer == instance.hostname));
     if !instance.is_gone() {
-        // Clients on the unreachable hosts cannot reach this instance.
+        // For a local instance, also warn about every unreachable host: clients there probably
+        // cannot reach this instance.
         steps.extend(world.unreachable_peer_steps(Mark::Warning, |_| is_own));
         steps.extend(port_steps(instance, world));
     }

@@ -76,8 +76,8 @@ pub(super) fn data_plane_steps(route: &Route, world: &ExplainContext) -> Vec<Fin
     steps
 }
 
-/// Reports the private ports that `sidecar haproxy-api` cannot reach. The agent does not know
-/// whether that process serves this host.
+/// Warns about the route's private ports, which `sidecar haproxy-api` cannot reach. The warning is
+/// given in any case, as the agent cannot tell whether `haproxy-api` runs on this host.
 fn unpublished_port_steps(route: &Route, world: &ExplainContext) -> Vec<Finding> {
     let instances = world.instances.iter();
     let serving =
@@ -132,7 +132,8 @@ fn proxy_port_of<'a>(route: &Route, world: &'a ExplainContext) -> Option<&'a Pro
     };
     ports
         .iter()
-        // A guest listens on local ports whose numbers differ from the service ports.
+        // Find nothing for `sidecar connect`: its local port numbers may differ from the service
+        // ports.
         .filter(|_| world.overview.guest.is_none())
         .find(|port| port.service_port == route.service_port)
 }

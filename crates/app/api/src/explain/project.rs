@@ -38,7 +38,8 @@ pub(super) fn named_port_steps(instance: &Instance) -> Vec<Finding> {
 }
 
 /// Reports a stateful service's home (the host that holds its data), and any further copies of the
-/// data on other hosts. A further copy is a failure if it is on `host`, because it gets no traffic.
+/// data on other hosts. If `host` has such a copy, the step is a failure, because that copy gets no
+/// traffic.
 pub(super) fn data_home_steps(
     service: &str,
     host: Option<&str>,
@@ -89,8 +90,8 @@ pub(super) fn data_home_steps(
     steps
 }
 
-/// Whether one of the instance's Compose ports is routed to it although its health check does not
-/// pass.
+/// Whether the instance gets connections under its Compose service name although its health check
+/// does not pass. That happens while the service has no healthy instance.
 pub(super) fn serves_as_fallback(instance: &Instance, world: &ExplainContext) -> bool {
     let routes = world.routes.named_routes.iter();
     let mut endpoints = routes.flat_map(|route| route.endpoints.iter().chain(&route.reserve));

@@ -1,5 +1,5 @@
-//! Explanation steps for clients that the built-in proxy has rejected: other machines on a private
-//! route, and non-HTTP protocols in mode http.
+//! Explanation steps for clients that the built-in proxy has rejected: other machines that connect
+//! to a private route, and clients that do not speak HTTP to a route in mode http.
 
 use std::net::IpAddr;
 

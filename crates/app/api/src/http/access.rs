@@ -18,8 +18,8 @@
 //! address](net::api_alias).
 //!
 //! The clients of a reverse proxy on this host count as local, since existing scripts may drain
-//! through one. But if a header reveals such a proxy, they need a token to take a deploy lock or to
-//! change a home (the host that holds a stateful service's data).
+//! through one. But if a header reveals such a proxy, they need a token for deploy locks, for
+//! traffic holds, and to change a home (the host that holds a stateful service's data).
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -45,7 +45,7 @@ const WRONG_TOKEN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the warning about a reverse proxy stays active after a request forwarded by one was
 /// treated as local.
 const FORWARDED_WARNING_TTL: Duration = Duration::from_secs(3600);
-/// Longest part of a foreign `Host` that an error message repeats.
+/// Maximum number of characters of a rejected `Host` header that the error message quotes.
 const ECHOED_HOST_CHARS_MAX: usize = 64;
 
 /// The two ends of a client's connection.
@@ -58,8 +58,8 @@ pub(super) struct ClientAddresses {
 }
 
 impl ClientAddresses {
-    /// Returns `true` if the client is on this host and is not a data plane. A remote client cannot
-    /// have the same address at both ends.
+    /// Returns `true` if the client is on this host and is not a data plane. Only a local
+    /// connection can have the same IP address at both ends.
     fn is_local(self) -> bool {
         let peer = self.peer.ip().to_canonical();
         let local = self.local.ip().to_canonical();
@@ -82,7 +82,7 @@ fn may_be_public(client: Option<ClientAddresses>) -> bool {
     })
 }
 
-/// The access rules.
+/// The rules that decide which clients may use which parts of the API.
 #[derive(Debug)]
 pub struct AccessPolicy {
     tokens_rx: Option<watch::Receiver<Arc<Tokens>>>,
@@ -98,7 +98,7 @@ pub struct AccessPolicy {
 /// Permission that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Permission {
-    /// Liveness and readiness.
+    /// The liveness and readiness probes, `/`, and CORS preflight requests; open to all clients.
     Probe,
     /// Read access to the endpoints inherited from Go Sidecar.
     Read,
@@ -106,7 +106,7 @@ enum Permission {
     PageFile,
     /// Read access to `/api/v2`, which the web UI uses.
     Page,
-    /// Changing state, or making the agent work for a while.
+    /// Requests that change state, and those below `/debug/`, such as a CPU profile.
     Change,
 }
 
@@ -114,7 +114,7 @@ impl Permission {
     fn required_for(method: &Method, path: &str) -> Self {
         let is_read = *method == Method::GET || *method == Method::HEAD;
         match path {
-            // The response contains only the CORS permissions.
+            // A CORS preflight is open to all: its response contains only the CORS headers.
             _ if *method == Method::OPTIONS => Self::Probe,
             _ if !is_read || path.starts_with("/debug/") => Self::Change,
             "/" | "/health" | "/ready" => Self::Probe,
@@ -140,8 +140,8 @@ pub(super) enum AccessError {
     PublicWithoutToken,
     /// The request has no token.
     NoToken,
-    /// A reverse proxy has forwarded a request without a token that would change a data home or
-    /// take a deploy lock.
+    /// A reverse proxy has forwarded a request that has no token, and that would change a deploy
+    /// lock, a traffic hold, or the host that holds a service's data.
     Forwarded,
     /// The token is invalid.
     WrongToken,
@@ -262,8 +262,8 @@ impl AccessPolicy {
         (self.token_reads && is_remote) || (self.closed_to_public && may_be_public(client))
     }
 
-    /// Returns what the client of a request needs to change state. A token in the request is
-    /// ignored: the response must not confirm a guess.
+    /// Returns whether the client of a request may change state: always, only with a token, or
+    /// never. A token in the request is ignored: the response must not confirm a guess.
     pub(super) fn command_access(&self, head: &Parts) -> CommandAccess {
         self.command_access_without_token(head.extensions.get::<ClientAddresses>().copied())
     }
@@ -323,7 +323,7 @@ impl AccessPolicy {
 
     fn check_host_header(&self, headers: &HeaderMap) -> Result<(), AccessError> {
         let mut hosts = headers.get_all(header::HOST).iter();
-        // Browsers always send `Host`.
+        // Allow a request without `Host`: it is not from a browser, so DNS rebinding cannot apply.
         let Some(host) = hosts.next() else {
             return Ok(());
         };
@@ -394,7 +394,7 @@ impl AccessPolicy {
     }
 }
 
-/// Returns `true` if a reverse proxy has passed the request on.
+/// Returns `true` if a header shows that a reverse proxy has forwarded the request.
 fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(header::FORWARDED) || headers.contains_key("x-forwarded-for")
 }
@@ -420,7 +420,7 @@ enum HostHeader<'a> {
     Name(&'a str),
 }
 
-/// Returns a `Host` without its port; `None` if it is invalid.
+/// Parses a `Host` header, and drops its port; `None` if it is invalid.
 fn parse_host(text: &str) -> Option<HostHeader<'_>> {
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => {

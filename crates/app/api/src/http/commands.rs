@@ -41,7 +41,8 @@ const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(8760 * 3600);
 /// Longest wait for the cluster to confirm a command.
 const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(300);
-/// Extra time for the confirmation result, beyond the wait that the client requested.
+/// Extra time, beyond the client's `wait`, for the hosts' confirmations to reach the request
+/// handler.
 const CONFIRMATION_WAIT_SLACK: Duration = Duration::from_secs(5);
 /// Maximum number of hosts named in an error message.
 const HOSTS_NAMED_MAX: usize = 3;
@@ -49,13 +50,13 @@ const HOSTS_NAMED_MAX: usize = 3;
 /// API version of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ApiVersion {
-    /// The paths of Go Sidecar.
+    /// The paths inherited from Go Sidecar.
     Legacy,
-    /// Under `/api/v2`.
+    /// The paths under `/api/v2`.
     V2,
 }
 
-/// A command for an instance of this host.
+/// A command to drain or undrain an instance of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DrainCommand {
     pub(super) id: String,
@@ -134,7 +135,7 @@ pub(super) async fn handle_drain(
         };
         return reject(StatusCode::NOT_FOUND, message);
     };
-    // The drain is in force, whether it is saved or not.
+    // Ignore a failure to save: the drain is in force anyway.
     await_drains_saved(member, kept).await;
     if api_version == ApiVersion::Legacy {
         return Ok(legacy_response(&id, &done.name, done.status));

@@ -79,7 +79,7 @@ pub(super) async fn serve(
         .header_read_timeout(REQUEST_HEAD_TIMEOUT)
         .max_buf_size(BUFFER_BYTES_MAX)
         .max_headers(HEADERS_MAX)
-        // Go Sidecar's header case, for clients that compare exact bytes.
+        // Capitalise header names as Go Sidecar does, for clients that compare exact bytes.
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);

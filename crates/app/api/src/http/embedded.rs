@@ -4,8 +4,8 @@ use std::{io, sync::OnceLock};
 
 use flate2::read::DeflateDecoder;
 
-/// A file that is unpacked at its first use, so an agent that never serves it does not hold it in
-/// memory.
+/// A compressed text file in the binary. It is unpacked at first use, so an agent that never serves
+/// it does not keep the text in memory.
 #[derive(Debug)]
 pub(super) struct EmbeddedFile {
     compressed: &'static [u8],

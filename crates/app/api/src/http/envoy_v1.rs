@@ -13,9 +13,9 @@ use routes::{Route, Routes};
 /// Settings of the Envoy v1 API. Go Sidecar takes them from its HAProxy settings.
 #[derive(Debug, Clone, Copy)]
 pub struct EnvoyV1Settings {
-    /// Address of the listeners.
+    /// IP address to which Envoy's listeners bind.
     pub bind: IpAddr,
-    /// Name instances by host name instead of IP address.
+    /// Whether to list instances by host name instead of IP address.
     pub use_hostnames: bool,
     /// The replacement address for instances that point at the agent's own API, so that proxied
     /// clients do not count as local.
@@ -71,7 +71,7 @@ pub(super) fn registration_json(
     Some(document.to_string())
 }
 
-/// Returns all services at their ServicePorts.
+/// Returns the JSON list of Envoy clusters: one for each service and ServicePort.
 pub(super) fn clusters_json(routes: &Routes) -> String {
     let clusters = routes_by_name(routes).into_iter().map(|(name, _, _)| {
         json!({
@@ -82,8 +82,8 @@ pub(super) fn clusters_json(routes: &Routes) -> String {
     json!({ "clusters": clusters.collect::<Vec<_>>() }).to_string()
 }
 
-/// Returns the listeners of all services. All modes but http are TCP, including ws, as this API has
-/// no upgrades.
+/// Returns the listeners of all services. Only mode http gets an HTTP filter. Mode ws is proxied as
+/// TCP, since Envoy's v1 API has no WebSocket upgrades.
 pub(super) fn listeners_json(routes: &Routes, settings: EnvoyV1Settings) -> String {
     let listeners = routes_by_name(routes).into_iter().map(|(name, port, route)| {
         let filter = match route.mode {

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::schema::{Ready, encode};
 
-/// Paths with this prefix have errors in JSON.
+/// Prefix of the v2 API. For its paths, "not found" and "method not allowed" errors are JSON too.
 const V2_PATH_PREFIX: &str = "/api/v2/";
 const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 

@@ -2,7 +2,7 @@
 //!
 //! A drain waits until all hosts have confirmed it, and then until the open connections have
 //! closed. An undrain waits until the health checks pass, and then until all hosts have confirmed
-//! it. Instances without a ServicePort are drained too, but neither command waits for them.
+//! it. Instances without a proxied port are drained too, but neither command waits for them.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -118,7 +118,7 @@ fn current_view(api: &Api) -> Arc<View> {
     api.views_rx.borrow().clone()
 }
 
-/// Waits until the agent has started, which is when its catalog view includes both the local
+/// Waits until the agent has finished starting, so that its catalog includes both the local
 /// instances and those of other hosts.
 async fn await_complete_view(api: &Api, until: Instant) -> HandlerResult<Arc<View>> {
     let mut views_rx = api.views_rx.clone();
@@ -141,7 +141,8 @@ fn proxied_local_instances(view: &View) -> Vec<Arc<Service>> {
     records.cloned().collect()
 }
 
-/// Whether all instances of this host are healthy, apart from those with a drain of their own.
+/// Whether all proxied instances of this host are healthy, apart from those that were drained
+/// individually.
 fn are_checks_passed(view: &View) -> bool {
     let mut instances = proxied_local_instances(view).into_iter();
     instances.all(|record| matches!(record.status, Status::Alive | Status::Draining))
@@ -199,8 +200,8 @@ fn check_no_outage(instances: &[Arc<Service>], view: &View) -> HandlerResult<()>
     reject(StatusCode::CONFLICT, message)
 }
 
-/// Sends a drain or undrain order to the catalog writer. On return, the current view shows its
-/// effect.
+/// Sends a drain or undrain of the whole host to the catalog writer. On return, the current view
+/// shows its effect.
 async fn send_drain_operation(
     member: &MemberCommands,
     order: DrainOperation,

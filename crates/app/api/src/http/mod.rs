@@ -1,10 +1,10 @@
 //! The agent's HTTP API: read endpoints and commands.
 //!
 //! Every response is built from the newest immutable snapshot and written without any lock, so a
-//! slow client delays no other. This module makes no decisions: routes come from the `routes`
-//! crate, instances from the catalog, and commands are forwarded to the agent. Paths, bodies and
-//! headers match responses recorded from Go Sidecar, so its clients work unchanged. `/metrics`,
-//! `/health`, `/ready` and `/api/v2/` are additions.
+//! slow client delays no other. This module keeps no cluster state of its own: routes come from the
+//! `routes` crate, instances from the catalog, and commands are forwarded to the agent. Paths,
+//! bodies and headers match responses recorded from Go Sidecar, so its clients work unchanged.
+//! `/metrics`, `/health`, `/ready` and `/api/v2/` are additions.
 //!
 //! The main submodules:
 //!
@@ -120,29 +120,29 @@ const CHECK_FAILURE_LOOKUPS_MAX: usize = 8;
 pub struct Api {
     /// The newest catalog with its routes.
     pub views_rx: channel::Receiver<Arc<View>>,
-    /// The status of all parts of the agent.
+    /// The status of each component of the agent.
     pub local: LocalStatus,
     /// Settings of Envoy's v1 API.
     pub envoy_v1: EnvoyV1Settings,
     /// Channel for requests that ask all agents whether they route to certain instances.
     pub routing_tx: mpsc::Sender<cluster_state::writer::RoutingRequest>,
-    /// History of all agents.
+    /// Collects the event history from all agents.
     pub history: history::collect::ClusterHistory,
-    /// Traffic statistics of all hosts.
+    /// Collects the traffic statistics from all hosts.
     pub traffic: traffic::ClusterTraffic,
-    /// Access rules.
+    /// The rules that decide which clients may use the API.
     pub access: Arc<AccessPolicy>,
-    /// TLS settings; `None` for plain text.
+    /// Performs the TLS handshake of each connection; `None` if the API uses plain HTTP.
     pub tls: Option<TlsTerminator>,
     /// Returns the agent's metrics as Prometheus text. Called once per scrape; must not block.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
-    /// Names of the parts that are not ready yet; empty means ready.
+    /// Names of the agent's components that are not ready yet; empty means ready.
     pub ready_rx: channel::Receiver<Vec<&'static str>>,
-    /// Log of the latest changes.
+    /// Log of the latest events, for `/api/v2/events` and `/api/v2/changes`.
     pub event_log: Arc<EventLog>,
-    /// Members and other known hosts.
+    /// The list of cluster members and other known hosts.
     pub hosts: Arc<HostListCache>,
-    /// The data plane.
+    /// The kind and bind address of this host's data plane.
     pub proxy: Plane,
     /// Settings of the Docker daemon, if Docker is a discovery source.
     pub engine: Option<DockerSettings>,
@@ -161,16 +161,16 @@ pub struct Api {
 /// The kind of process that serves the API.
 #[derive(Debug, Clone)]
 pub enum Role {
-    /// An agent.
+    /// An agent, with the channels that carry out its commands.
     Member(Box<MemberCommands>),
     /// `sidecar connect`, with its status. It takes no commands.
     Guest(guest::StatusReader),
 }
 
-/// The parts of an agent that carry out commands.
+/// Channels and handles to the agent components that carry out API commands.
 #[derive(Clone)]
 pub struct MemberCommands {
-    /// Destination of drain and undrain commands.
+    /// Destination of drain and undrain commands for a single instance.
     pub drain_tx: mpsc::Sender<cluster_state::writer::DrainRequest>,
     /// Destination of drain and undrain commands for the whole host.
     pub host_drain_tx: mpsc::Sender<cluster_state::writer::HostDrainRequest>,
@@ -189,7 +189,8 @@ pub struct MemberCommands {
     pub problems: Option<Arc<crate::cluster_problems::ProblemReader>>,
     /// Version of the drain state last written to disk.
     pub drains_written_rx: channel::Receiver<cluster_state::drains::drains_file::WriteStatus>,
-    /// Gossip keys, if the agents of this cluster change them themselves.
+    /// The store of the gossip keys; `None` unless the agent has a join line and so manages the
+    /// keys itself.
     pub keys: Option<Arc<keys::store::KeyStore>>,
     /// The agent's state directory. Clients authorise key commands by writing single-use proof
     /// files there.
@@ -254,7 +255,8 @@ impl Api {
         Some(last.map_or_else(|| REDACTED_PLACEHOLDER.to_owned(), |last| last.summary))
     }
 
-    /// Returns why new routes are not being applied, from the data plane that lags furthest behind.
+    /// Returns the error that keeps a data plane from applying new routes. If several data planes
+    /// have one, returns that of the one with the oldest routes.
     fn data_plane_error(&self) -> Option<String> {
         let reports = self.local.planes.all().into_values();
         let problems =

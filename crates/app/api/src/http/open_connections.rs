@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 /// Interval between counts of the open connections.
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Open connections of an instance; `None` if some of them are not visible.
+/// Open connections of an instance; `None` if the agent sees none, but cannot observe all its
+/// ports.
 pub(super) type Connections = Option<BTreeSet<Connection>>;
 
 /// Waits until each instance has been seen without a connection, or until `until`. Returns the

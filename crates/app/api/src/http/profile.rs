@@ -12,10 +12,10 @@ use super::{
 
 /// Default length of a profile, in seconds, as in Go.
 const PROFILE_SECONDS_DEFAULT: u64 = 30;
-/// Maximum length, in seconds.
+/// Maximum length of a profile, in seconds.
 const PROFILE_SECONDS_MAX: u64 = 120;
 
-/// Permits one profile at a time.
+/// Lock that allows only one CPU profile at a time.
 pub type ProfilerLock = Arc<Mutex<()>>;
 
 /// Records a profile and returns it, which takes as long as the profile.

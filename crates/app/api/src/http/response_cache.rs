@@ -27,15 +27,15 @@ use routes::{Routes, View};
 /// The kinds of response body that cover the whole catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CatalogBodyKind {
-    /// Services by name, with the cluster members, indented.
+    /// `/api/services.json`: the services by name and the cluster members, as indented JSON.
     Services,
-    /// The whole state.
+    /// `/api/state.json`: the whole catalog state.
     State,
     /// The whole state as a client on this host sees it: see [`local_state`].
     LocalState,
-    /// Services by name only.
+    /// The services by name, without the members: the default document of `/api/watch`.
     ByName,
-    /// `/api/v2/services`.
+    /// `/api/v2/services`: one summary per service.
     Summaries,
     /// `/api/v2/instances` without a filter.
     Instances,
@@ -57,9 +57,9 @@ const BODY_KIND_COUNT: usize = 6;
 /// The kinds of response body that cover one service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum ServiceBodyKind {
-    /// `/api/services/NAME.json`.
+    /// `/api/services/NAME.json`: a service's instances in Go Sidecar's format.
     Listing,
-    /// `/api/v2/services/NAME`.
+    /// `/api/v2/services/NAME`: a service's instances in the v2 format.
     Instances,
 }
 
@@ -147,7 +147,7 @@ impl CachedBodies {
         Some(document)
     }
 
-    /// Number of services and instances.
+    /// Returns the number of services and instances in the snapshot.
     pub(super) fn counts(&self) -> &CatalogTotals {
         self.counts
             .get_or_init(|| CatalogTotals::from_snapshot(&self.snapshot))
@@ -158,7 +158,8 @@ impl CachedBodies {
 #[derive(Debug)]
 pub(super) struct ResponseCache {
     pub(super) views_rx: watch::Receiver<Arc<View>>,
-    /// Held only to read or replace the pointer, never while encoding or writing.
+    /// The cache entry of the newest snapshot. The lock is held only to read or replace the
+    /// pointer, never while encoding or writing.
     latest: Mutex<Arc<CachedBodies>>,
     /// One lock per kind, held while a body of that kind is encoded.
     encode_locks: [tokio::sync::Mutex<()>; BODY_KIND_COUNT],

@@ -15,19 +15,19 @@ use super::{
 /// An endpoint of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ApiEndpoint {
-    /// `/`: redirects to the web page.
+    /// `/`: redirects to the web UI.
     Home,
-    /// The web page, or one of its files.
+    /// The web UI's page, or one of its static files.
     Ui(&'static ui::StaticFile),
     /// `/ui/index.html`, which redirects to the page.
     UiIndexRedirect,
-    /// Go Sidecar's text page.
+    /// `/servers`: Go Sidecar's text page of hosts and services.
     Servers,
-    /// Services by name, with members.
+    /// `/api/services.json`: the services by name, and the cluster members.
     Services,
-    /// One service, by name.
+    /// `/api/services/NAME.json`: the instances of the named service.
     OneService(String),
-    /// The whole state.
+    /// `/api/state.json`: the whole catalog state.
     State,
     /// A streaming response: the catalog now, and again after each change.
     Watch,
@@ -37,7 +37,7 @@ pub(super) enum ApiEndpoint {
     Preflight,
     /// A known resource with an unsupported file extension.
     UnknownExtension {
-        /// Whether the supported format is open to pages of other origins.
+        /// Whether the error response gets CORS headers, as the resource's `.json` form does.
         cross_origin: bool,
     },
     /// A request below `/api/v2`.
@@ -52,9 +52,9 @@ pub(super) enum ApiEndpoint {
     Profile,
     /// Metrics for Prometheus.
     Metrics,
-    /// Liveness.
+    /// `/health`: the liveness probe.
     Health,
-    /// Readiness.
+    /// `/ready`: the readiness probe.
     Ready,
 }
 
@@ -90,7 +90,7 @@ pub(super) enum Command {
     ChangeKeys(KeyChange),
     /// Makes this host join a cluster with a join line.
     Join,
-    /// Adds an invitation.
+    /// Adds an invitation for new hosts.
     Invite,
     /// Adds an invitation for a guest (a `sidecar connect` client).
     InviteGuest,
@@ -145,7 +145,7 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         ["ready"] => read(ApiEndpoint::Ready),
         ["v1", "registration", service] => get(ApiEndpoint::EnvoyRegistration(decode(service)?)),
         ["v1", file] if !file.is_empty() && method == Method::OPTIONS => Ok(ApiEndpoint::Preflight),
-        // Cluster and node in the path are ignored.
+        // Ignore the cluster and node names that Envoy appends to these paths.
         ["v1", "clusters"] | ["v1", "clusters", _, _] => get(ApiEndpoint::EnvoyClusters),
         ["v1", "listeners"] | ["v1", "listeners", _, _] => get(ApiEndpoint::EnvoyListeners),
         ["api", "services", id, order @ ("drain" | "undrain")] => {

@@ -17,7 +17,7 @@ use crate::schema::{
 #[derive(Debug)]
 pub(super) struct CatalogTotals {
     pub(super) instances: Counts,
-    /// Services with an instance that is not removed.
+    /// Number of services that have an instance that is not removed.
     pub(super) services: usize,
 }
 

@@ -27,13 +27,13 @@ use sys::files::{file_watcher::FileWatcher, user_file};
 /// A certificate and its key, as PEM files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// `SIDECAR_API_TLS_CERT`: the certificate, and the intermediate certificates.
+    /// The file with the certificate and its intermediate certificates (`SIDECAR_API_TLS_CERT`).
     pub certificate: PathBuf,
-    /// `SIDECAR_API_TLS_KEY`.
+    /// The file with the private key (`SIDECAR_API_TLS_KEY`).
     pub key: PathBuf,
 }
 
-/// Largest accepted file, in bytes.
+/// Maximum size of a certificate or key file, in bytes.
 const PEM_FILE_BYTES_MAX: u64 = 1 << 20;
 /// Timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ pub struct TlsTerminator {
 }
 
 impl TlsTerminator {
-    /// Returns the acceptor, and the reloader that provides its certificate.
+    /// Returns the terminator, and the reloader that provides its certificate.
     pub fn new() -> (Self, CertificateReloader) {
         let (config_tx, config_rx) = watch::channel(None);
         (Self { config_rx }, CertificateReloader { config_tx })
@@ -90,7 +90,8 @@ pub struct CertificateReloader {
 }
 
 impl CertificateReloader {
-    /// Reads the files now, when they change, and on each reload.
+    /// Loads the certificate and key now, whenever the files change, and whenever `reloads_rx`
+    /// requests a reload.
     pub async fn watch_files(self, files: TlsFiles, reloads_rx: watch::Receiver<u64>) {
         let paths = [&files.certificate, &files.key];
         let mut watcher = FileWatcher::new(&paths).with_reload_trigger(reloads_rx);

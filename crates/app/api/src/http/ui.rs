@@ -26,7 +26,7 @@ const SCRIPT_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 pub(super) const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Largest replacement of an embedded file, in bytes.
+/// Maximum size of a file that overrides an embedded one, in bytes.
 const OVERRIDE_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A static file of the web UI.
@@ -55,7 +55,7 @@ pub struct WebUi {
 }
 
 impl WebUi {
-    /// Loads the page. Files in `directory` replace embedded files of the same name. If a file
+    /// Loads the web UI. Files in `directory` replace embedded files of the same name. If a file
     /// cannot be read, the error is logged and the embedded file is served.
     pub fn load(directory: Option<&Path>) -> Self {
         Self {
@@ -64,7 +64,7 @@ impl WebUi {
         }
     }
 
-    /// Hash of all files.
+    /// Returns the hash of all files of the web UI.
     fn content_hash(&self) -> u64 {
         let hash = || fnv1a(FILES.iter().flat_map(|file| self.text(file)));
         *self.version.get_or_init(hash)

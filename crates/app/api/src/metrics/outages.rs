@@ -78,7 +78,7 @@ fn render_causes(view: &View, by_name: &InstancesByService<'_>, text: &mut Metri
     }
 }
 
-/// Returns the labels and instances of the services that are not removed.
+/// Returns the Prometheus label and the instance counts of each service that is not removed.
 fn labelled_instance_counts(
     snapshot: &Snapshot,
     by_name: &InstancesByService<'_>,

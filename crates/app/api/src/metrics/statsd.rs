@@ -24,11 +24,11 @@ use sys::process::process_stats;
 
 /// Interval between reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// The receiver's name is resolved again after this time, and after any send error other than a
-/// refused connection.
+/// Interval at which the statsd server's name is resolved again. It is also resolved after any send
+/// error other than a refused connection.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
-/// UDP errors arrive with a later send. The receiver is considered reachable after this many
-/// reports without an error.
+/// Number of consecutive reports without an error after which the statsd server counts as
+/// reachable. One is not enough, as a UDP error shows up only on a later send.
 const REPORTS_UNTIL_REACHABLE: u32 = 3;
 /// Maximum size of a datagram, as in Go Sidecar: it fits the MTU of any common network.
 const PACKET_BYTES_MAX: usize = 1400;
@@ -37,7 +37,7 @@ const PACKET_BYTES_MAX: usize = 1400;
 #[derive(Debug, Default)]
 pub(super) struct MetricValues {
     pub(super) counters: Vec<(&'static str, u64)>,
-    /// Number of values, and their sum in microseconds.
+    /// Each timer's name, its number of measurements, and their sum in microseconds.
     pub(super) timers: Vec<(&'static str, (u64, u64))>,
     pub(super) gauges: Vec<(&'static str, u64)>,
 }
@@ -68,7 +68,7 @@ pub async fn run(
     }
 }
 
-/// Sends reports to the receiver.
+/// Sends reports to the statsd server, and registers a problem while that fails.
 struct Sender {
     receiver: (String, u16),
     resolver: Resolver,
@@ -229,7 +229,7 @@ fn statsd_lines(last: &MetricValues, newest: &MetricValues, hostname: &str) -> V
             }
         }
     });
-    // Characters that would end a name in this protocol.
+    // Replace the characters that would end a metric name in the statsd protocol.
     let hostname = hostname.replace([':', ' ', '|', '\n'], "_");
     let gauges = newest.gauges.iter();
     let gauges =

@@ -10,7 +10,7 @@ use object::{Object as _, ObjectSegment as _, ObjectSymbol as _, SymbolKind};
 /// Largest executable that is read for its function names, in bytes.
 const EXECUTABLE_BYTES_MAX: u64 = 1 << 30;
 
-/// An executable in memory.
+/// An executable as it is mapped into a process.
 #[derive(Debug, Default)]
 pub(super) struct ExecutableImage {
     /// Path of the executable file.

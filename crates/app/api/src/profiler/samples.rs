@@ -12,13 +12,14 @@ const SAMPLE_BUFFER_BYTES: usize = 32 << 10;
 const THREADS_MAX: usize = 1024;
 /// Maximum number of distinct stacks; further ones are counted as [`Stack::default`].
 const STACKS_MAX: usize = 65_536;
-/// Values from here on are the kernel's context markers (`PERF_CONTEXT_MAX`), not addresses.
+/// Lowest value in a call chain that is a context marker of the kernel (`PERF_CONTEXT_MAX`) and not
+/// an address.
 const CONTEXT_MARKER_MIN: u64 = u64::MAX - 4095;
 
 /// A call stack as addresses, innermost frame first.
 pub(super) type Stack = Vec<u64>;
 
-/// Samples the threads of a process from `start` on.
+/// Collects stack samples from all threads of one process.
 pub(super) struct Sampler {
     process: u32,
     image: ExecutableImage,

@@ -24,7 +24,7 @@ pub struct Overview {
     pub cluster_name: String,
     #[schemars(with = "Timestamp")]
     pub started: String,
-    /// The agent's clock.
+    /// The current time by the agent's clock.
     #[schemars(with = "Timestamp")]
     pub now: String,
     /// Number of catalog changes that this agent has seen.
@@ -34,7 +34,7 @@ pub struct Overview {
     pub proxy: Plane,
     pub hosts: HostCounts,
     pub instances: Counts,
-    /// Services with at least one instance that is not removed.
+    /// Number of services with at least one instance that is not removed.
     pub services: usize,
     /// Whether clients with public addresses need a token to read. Missing if false, and for older
     /// agents.
@@ -58,7 +58,7 @@ impl Overview {
 pub struct Plane {
     #[schemars(extend("enum" = drivers::kinds::DataPlaneKind::ALL.map(drivers::kinds::DataPlaneKind::name)))]
     pub plane: PlaneKind,
-    /// Address of the services on this host; null without a data plane.
+    /// IP address at which this host serves the service ports; null without a data plane.
     pub bind_ip: Option<IpAddr>,
     /// The directory through which stand-ins (containers that forward to a service on other hosts)
     /// reach the proxy. Missing for an agent without a state directory.
@@ -105,9 +105,9 @@ pub struct Settings {
     pub settings: Vec<Setting>,
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// Working directory, the base of relative paths.
+    /// The agent's working directory, which is the base of relative paths.
     pub directory: Option<String>,
-    /// Network namespace, on Linux.
+    /// Identifier of the agent's network namespace, on Linux.
     pub network: Option<String>,
     /// Whether an environment variable with an unknown (perhaps misspelt) name seems to hold a join
     /// line or a key. Missing if false.
@@ -138,7 +138,7 @@ pub struct Permissions {
 pub enum CommandAccess {
     /// Always: the client is on the agent's host.
     Allowed,
-    /// With a token.
+    /// Only if the request has a token.
     NeedToken,
     /// Never: the client is elsewhere, and the agent has no token.
     LocalOnly,
@@ -150,7 +150,7 @@ pub enum CommandAccess {
 pub enum Ready {
     Ready,
     Waiting {
-        /// The parts that are not ready yet.
+        /// The agent's components that are not ready yet.
         awaited: Vec<String>,
         /// Reason why the data plane does not apply new routes.
         #[serde(skip_serializing_if = "Option::is_none")]

@@ -40,8 +40,8 @@ impl<'a> ConditionContext<'a> {
         }
     }
 
-    /// Whether a running container of the same project may still call the service of this removed
-    /// instance.
+    /// Whether a running container of the same project may call this instance's service, even if
+    /// the instance itself is removed.
     fn has_callers(&self, record: &Service) -> bool {
         let mut ports = record.port_list().iter();
         // Ignore ports that refuse connections: a background worker inherits the exposed ports of

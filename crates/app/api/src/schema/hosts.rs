@@ -22,7 +22,7 @@ pub struct Hosts {
 #[serde(default)]
 pub struct Host {
     pub name: String,
-    /// IP and port of the host's gossip; null for a name that was never a member.
+    /// The host's gossip address (IP and port); null for a name that was never a member.
     pub address: Option<String>,
     /// Whether it is the host of this agent.
     pub own: bool,

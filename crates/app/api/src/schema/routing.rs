@@ -11,15 +11,15 @@ use super::{Mode, RouteObstacle, Transport};
 #[derive(Debug, Clone, Serialize, JsonSchema)]
 #[serde(rename = "Routes")]
 pub struct ServedRoutes {
-    /// The routes reflect at least this many catalog changes.
+    /// Number of catalog changes that the routes reflect at least.
     pub version: u64,
-    /// Address of the services on this host.
+    /// IP address at which this host serves the service ports.
     pub bind_ip: Option<IpAddr>,
     #[serde(flatten)]
     pub routes: Routes,
 }
 
-/// The routes with an endpoint, and the instances that are excluded.
+/// The routes that have an endpoint, and the instances that are excluded from routes.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "Routing")]
 pub struct Routes {
@@ -98,7 +98,7 @@ pub struct Exclusion {
     /// The ServicePort of the route; 0 for the ports at which the instance's Compose project
     /// reaches it by name.
     pub service_port: u16,
-    /// `tcp` or `udp`.
+    /// Protocol of the route: `tcp` or `udp`.
     pub protocol: Transport,
     pub service: String,
     pub hostname: String,
@@ -141,10 +141,10 @@ pub struct Proxy {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Tunnels {
-    /// TLS connections to and from other hosts, idle ones included.
+    /// Number of open TLS connections to and from other hosts, idle ones included.
     pub connections_open: u64,
     pub handshakes_total: u64,
-    /// Incoming handshakes that failed.
+    /// Number of incoming handshakes that failed.
     pub rejected_total: u64,
     pub streams_open: u64,
     pub streams_total: u64,
@@ -198,7 +198,7 @@ pub struct ProxyEndpoint {
     /// Address of the tunnel, as in the route; missing if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
-    /// Open connections; requests in http and ws mode.
+    /// Number of open connections or, in modes http and ws, of requests in progress.
     pub in_flight: u64,
     pub connections_total: u64,
     pub connect_failures: u64,

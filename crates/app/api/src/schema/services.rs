@@ -25,12 +25,12 @@ pub struct Counts {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceState {
-    /// It has a healthy instance.
+    /// The service has a healthy instance.
     #[default]
     Up,
-    /// It has instances, perhaps on dead hosts, and none is healthy.
+    /// The service has instances, perhaps on dead hosts, and none is healthy.
     Down,
-    /// All its instances were stopped or removed.
+    /// All instances of the service were stopped or removed.
     Removed,
 }
 
@@ -38,11 +38,11 @@ pub enum ServiceState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Condition {
-    /// It has a healthy instance, and none that fails or is on a dead host.
+    /// The service has a healthy instance, and none that fails or is on a dead host.
     Up,
-    /// It has a healthy instance, and one that fails or is on a dead host.
+    /// The service has a healthy instance, and one that fails or is on a dead host.
     Degraded,
-    /// It should run, or has callers, and no instance is healthy.
+    /// No instance is healthy, although the service should run or has callers.
     Down,
     /// No instance is healthy, and none is expected to be.
     Idle,
@@ -142,7 +142,7 @@ pub struct ServiceSummary {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub causes: Vec<Cause>,
     pub instances: Counts,
-    /// Hosts with at least one instance that is not a tombstone.
+    /// Number of hosts with at least one instance that is not a tombstone.
     pub hosts: usize,
     /// Dead hosts that had instances of the service.
     pub dead_hosts: BTreeSet<String>,
@@ -162,7 +162,7 @@ pub struct ServiceSummary {
     /// Ports at which the other services of its project reach it; missing if there are none.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub named_ports: BTreeSet<u16>,
-    /// Mode of the service; instances with another one are not routed.
+    /// Proxy mode of the service; instances with a different mode are not routed.
     pub mode: Mode,
     /// Name of its project, for a service of `sidecar compose`; otherwise missing.
     #[serde(skip_serializing_if = "Option::is_none")]

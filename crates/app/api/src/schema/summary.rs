@@ -11,7 +11,8 @@ use routes::Routes;
 use super::{Condition, ConditionContext, Counts, ServiceSummary, proxy_mode_of};
 
 impl ServiceSummary {
-    /// Summarises a service. `instances` are all its listed instances.
+    /// Summarises a service. `instances` are all its instances, including removed ones and those of
+    /// dead hosts.
     pub(crate) fn from_instances(
         name: &str,
         instances: &[&Arc<Service>],
@@ -92,7 +93,7 @@ impl ServiceSummary {
     }
 }
 
-/// Returns the listed instances of each service.
+/// Groups all instances by service name, including removed ones and those of dead hosts.
 pub(crate) fn instances_by_service(snapshot: &Snapshot) -> BTreeMap<&str, Vec<&Arc<Service>>> {
     let mut by_name: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
     for service in snapshot.services_including_departed() {

@@ -17,7 +17,8 @@ const COOKIE_BYTES_MAX: usize = 4096;
 pub(super) struct Cookies(Vec<(String, String)>);
 
 impl Cookies {
-    /// Creates the unique cookie of a listener that this host starts at `now`.
+    /// Creates a listener's cookie store with its session cookie, whose value is made unique by
+    /// `hostname` and `now`.
     pub(super) fn new(hostname: &str, now: Timestamp) -> Self {
         let fits =
             |char: &char| (' '..='~').contains(char) && !matches!(char, '"' | '\\' | ';' | ',');

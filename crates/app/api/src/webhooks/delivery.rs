@@ -28,8 +28,8 @@ use sys::{
 
 /// Request timeout, as in Go Sidecar.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delays after the first failed attempts to deliver a change, as in Go Sidecar, which then gives
-/// up.
+/// Delays between the first retries of a delivery. They match Go Sidecar, which gives up after
+/// them; this agent continues with `RETRY_BACKOFF`.
 const RETRY_DELAYS: [Duration; 6] = [
     Duration::ZERO,
     Duration::ZERO,
@@ -140,7 +140,7 @@ impl Delivery {
         while let Some(next) = self.changes.try_next() {
             match next {
                 Ok(change) => {
-                    // This change replaces the failed one, or the one received before it.
+                    // Count the change that this one supersedes as merged.
                     self.status.merged += 1;
                     newest = Some(change);
                 }

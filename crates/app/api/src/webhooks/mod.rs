@@ -67,7 +67,7 @@ impl ListenerStatus {
 
 /// Settings and data sources of the listeners.
 pub struct WebhookSettings {
-    /// `LISTENERS_URLS`.
+    /// URLs of the configured listeners (`LISTENERS_URLS`).
     pub urls: Vec<String>,
     /// Name of this host, part of the cookie that ties a listener's requests to one backend.
     pub hostname: String,
@@ -75,7 +75,7 @@ pub struct WebhookSettings {
     /// contains it has been published. A listener that falls behind by more than the journal's
     /// capacity misses the oldest changes, but never the latest.
     pub changes: SharedJournal<Change>,
-    /// The newest state.
+    /// The newest catalog state, which each request carries.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// HTTP client for the requests.
     pub client: HttpClient,

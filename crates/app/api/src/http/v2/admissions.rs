@@ -13,8 +13,8 @@ use crate::{
     schema::{Admissions, AdmittedHost, Expulsion, Guest, GuestState, Invitation, InvitationState},
 };
 
-/// Returns a response with empty lists, which only says why this host lacks its cluster's keys, if
-/// it does.
+/// Returns a response with empty lists. Only `exclusion` is filled in, if this host lacks its
+/// cluster's keys.
 pub(super) fn admissions_without_lists(api: &Api) -> Admissions {
     let exclusion = match api.member_commands() {
         Ok(member) => {

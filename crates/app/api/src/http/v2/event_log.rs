@@ -71,7 +71,7 @@ pub struct EventLog {
     journals_tx: watch::Sender<[Journal<Bytes>; TOPIC_COUNT]>,
     /// One channel per group of clients.
     wakeups_tx: [watch::Sender<()>; WAKEUP_GROUP_COUNT],
-    /// Number of clients that have connected since the start.
+    /// Number of clients that have subscribed since the agent started.
     pub(super) clients_tx: watch::Sender<usize>,
     /// One reference count per topic: each subscribed client holds a clone.
     subscriptions: [Arc<()>; TOPIC_COUNT],
@@ -109,7 +109,7 @@ impl EventLog {
         }
     }
 
-    /// Records changes and wakes clients until the journal of the writer is dropped.
+    /// Records changes and wakes clients until the catalog writer drops its journal.
     pub async fn run(self: Arc<Self>, changes: Cursor<Change>) {
         tokio::select! {
             () = self.record_changes(changes) => {}
@@ -228,7 +228,8 @@ impl EventLog {
         )
     }
 
-    /// The event that reports missed changes and the new position of the client.
+    /// Encodes the `reset` event, which tells a client that it has missed changes and where the
+    /// stream continues.
     fn encode_reset(&self, number: u64) -> String {
         let last = self.change_id(number);
         self.encode_event(number, "reset", &encode(&Reset { last }))

@@ -22,7 +22,7 @@ use crate::schema::{self, Counts, Host, HostCounts, HostKind, HostState};
 use cluster_state::member_meta::{Kind, MemberMeta};
 use routes::View;
 
-/// All hosts known to this agent.
+/// Builds and caches the list of all hosts that this agent knows.
 #[derive(Debug)]
 pub struct HostListCache {
     views_rx: watch::Receiver<Arc<View>>,
@@ -30,11 +30,11 @@ pub struct HostListCache {
     latest: Mutex<Option<Arc<HostListSnapshot>>>,
 }
 
-/// The hosts at one point in time.
+/// The list of hosts at one point in time.
 #[derive(Debug)]
 pub(super) struct HostListSnapshot {
-    /// Version of the catalog snapshot, which counts every publication. The version in `list`
-    /// counts only changes that matter to clients.
+    /// Version of the catalog snapshot from which the list was built. It increases with every
+    /// snapshot, whereas `list.version` counts only changes that matter to clients.
     publication: u64,
     /// The gossip members from which the list was built.
     members: Arc<Vec<Member>>,
@@ -48,7 +48,8 @@ pub(super) struct HostPresence<'a> {
     state: &'a HostState,
     address: Option<&'a str>,
     last_heard: Option<&'a str>,
-    /// Included because an upgrade changes nothing else: the host stays alive.
+    /// The version of the host's agent. It is tracked because an upgrade changes no other
+    /// attribute: the host stays alive.
     version: Version<'a>,
     fingerprint: &'a str,
 }
@@ -98,13 +99,13 @@ impl HostListCache {
         }
     }
 
-    /// Returns the current hosts. Iterates over all instances if anything was published since the
-    /// last call.
+    /// Returns the current hosts. If the catalog or the members have changed since the last call,
+    /// rebuilds the list, which iterates over all instances.
     pub(super) fn current(&self) -> Arc<HostListSnapshot> {
         let snapshot = self.views_rx.borrow().catalog.clone();
         let members = self.members_rx.borrow().clone();
-        // Held during the iteration: concurrent callers wait for its result instead of repeating
-        // it.
+        // Hold the lock while rebuilding the list, so that concurrent callers wait for the result
+        // instead of repeating the work.
         let mut latest = sys::lock(&self.latest);
         if let Some(document) = &*latest
             && Arc::ptr_eq(&document.members, &members)

@@ -83,11 +83,11 @@ pub(super) enum V2Endpoint {
     DeployStatus(String),
     /// The identity of this host's Docker daemon.
     Engine,
-    /// Invitations and expulsions.
+    /// Invitations, guests and expulsions.
     Admissions,
     /// Routes, and excluded instances with the reason.
     Routes,
-    /// Status of each part of this agent.
+    /// Status of each component of this agent.
     Local,
     /// The problems of the other members.
     Problems,
@@ -97,19 +97,19 @@ pub(super) enum V2Endpoint {
     Access,
     /// Traffic of the built-in proxy.
     Proxy,
-    /// The latest changes.
+    /// The latest changes of instances.
     Changes,
     /// Events of the last day on all hosts.
     History,
-    /// Calls to the services over all hosts.
+    /// Traffic statistics of the services, summed over all hosts.
     Traffic,
     /// Waits until instances are routed on all hosts, or on none. Holds a service name or an ID.
     Wait(String),
     /// Why a service, an instance or a port is routed or not.
     Explain(String),
-    /// The service and the container with this name.
+    /// Looks up a name as a service and as a local container.
     Named(String),
-    /// A stream of events from now on.
+    /// The stream of server-sent events.
     Events,
 }
 
@@ -192,7 +192,7 @@ impl RequestHandler {
                 let audience = self.api.access.audience_of(head);
                 Ok(json(encode_indented(&self.api.local.to_response(audience))))
             }
-            // Not open to pages of other origins: it contains paths and addresses.
+            // No CORS header here either: the settings contain paths and addresses.
             V2Endpoint::Settings => Ok(json(self.api.settings.to_string())),
             V2Endpoint::Problems => Ok(uncached_json(problems::response_body(&self.api).await)),
             V2Endpoint::Access => {

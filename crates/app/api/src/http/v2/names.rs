@@ -18,7 +18,7 @@ use crate::{
     schema::{Container, Named, encode},
 };
 
-/// Timeout for the list of containers.
+/// Timeout for listing the Docker daemon's containers.
 const CONTAINER_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Shorter timeout for listing containers, used if the name already matches a service. Commands for
 /// a service should not be delayed by a hung Docker daemon.

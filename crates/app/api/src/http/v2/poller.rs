@@ -17,17 +17,17 @@ use crate::{
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// Shortest interval between two `hosts` events.
 const HOSTS_EVENT_INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// Delay that combines related updates: when a host leaves, gossip and the records report it one
-/// after the other.
+/// Delay before a `hosts` event, to combine related updates. When a host leaves, gossip and the
+/// catalog report that one after the other.
 const HOSTS_EVENT_DEBOUNCE: Duration = Duration::from_millis(20);
 /// Poll interval for the agent's status.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// An unchanged status is repeated this often.
+/// Interval at which the agent's status is published again even if it has not changed.
 const STATUS_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest interval between two `traffic` events.
 const TRAFFIC_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(2);
-/// Collecting the statistics of a large data plane takes time. The interval between `traffic`
-/// events is at least this multiple of that time.
+/// Minimum ratio of the interval between `traffic` events to the time spent collecting their
+/// statistics, which is considerable for a large data plane.
 const TRAFFIC_INTERVAL_TO_WORK_RATIO: u32 = 10;
 /// Maximum average data rate of `traffic` events, which have about 300 bytes per endpoint.
 const TRAFFIC_BYTES_PER_SECOND_MAX: f64 = 30_000.0;

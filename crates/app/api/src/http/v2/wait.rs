@@ -37,7 +37,7 @@ const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of instances in one wait.
 const INSTANCES_PER_WAIT_MAX: usize = 256;
 
-/// Expected state of instances.
+/// The state of instances that a request waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct WaitCondition {
     /// A service name, or an instance ID or a prefix of one.
@@ -49,14 +49,14 @@ struct WaitCondition {
     is_gone: bool,
 }
 
-/// Comparison of a snapshot with a condition.
+/// Whether the current catalog meets a wait condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum WaitProgress {
     /// The condition is met by these instances.
     Met(Vec<InstanceKey>),
     /// The condition is not met yet.
     Pending,
-    /// No such instance is known, so there is none whose removal could be awaited.
+    /// The request waits for instances to go, but no matching instance is known.
     Unknown,
 }
 
@@ -129,7 +129,7 @@ impl WaitCondition {
     }
 }
 
-/// Whether an instance is healthy, and left out of no route.
+/// Whether an instance is healthy and no route excludes it.
 pub(in crate::http) fn is_routed(routes: &Routes, service: &Service) -> bool {
     service.is_alive() && first_route_exclusion(routes, service).is_none()
 }
