@@ -22,7 +22,7 @@ use sys::{
 
 /// Default port of the API.
 const DEFAULT_API_PORT: u16 = 7777;
-/// Variable with the path of a token file.
+/// Environment variable with the path of a token file.
 const TOKEN_FILE_VARIABLE: &str = "SIDECAR_API_TOKEN_FILE";
 /// Maximum length of a token, in bytes.
 const TOKEN_BYTES_MAX: usize = 4096;
@@ -47,13 +47,13 @@ pub(crate) struct Connection {
 /// API endpoint of an agent, with the credentials for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AgentEndpoint {
-    /// `http` or `https`.
+    /// The URL scheme: `http` or `https`.
     pub(crate) scheme: &'static str,
-    /// Host and port.
+    /// Host and port of the agent's API.
     pub(crate) address: Address,
     /// Name of the flag or variable that chose the endpoint; `None` for the agent of this host.
     pub(crate) chosen_by: Option<&'static str>,
-    /// Other agents of this host; empty if the address was given.
+    /// API addresses of this host's other agents; empty if the user gave an address.
     pub(crate) others: Vec<SocketAddr>,
     /// Bearer token, sent with every request. It is marked as sensitive, which hides it from
     /// `Debug`.

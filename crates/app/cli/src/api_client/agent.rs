@@ -103,7 +103,8 @@ impl AgentClient {
         })
     }
 
-    /// Subscribes to the changes after the one with this ID, or to new ones.
+    /// Subscribes to the changes that follow the one with the ID `after`, or else to those from now
+    /// on.
     pub(crate) async fn subscribe_to_changes(
         &self,
         after: Option<&str>,
@@ -213,7 +214,8 @@ impl AgentClient {
             .read_body(response, ERROR_BODY_BYTES_MAX, RESPONSE_TIMEOUT)
             .await?;
         let mut problem = match (status, error_message(&refusal)) {
-            // The target does not exist, or does not permit the command now.
+            // The object of the command does not exist (404), or its state does not permit the
+            // command (409).
             (404 | 409, Some(reason)) if is_command => Problem::failed("agent", reason),
             (404 | 409, Some(reason)) => {
                 Problem::failed("agent", place.to_string()).because(reason)

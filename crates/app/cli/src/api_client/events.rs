@@ -15,7 +15,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// causes an error without waiting for its end.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// One event.
+/// One server-sent event.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Event {
     /// ID of the event; empty if it has none.

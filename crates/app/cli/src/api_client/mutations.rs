@@ -19,11 +19,12 @@ use super::{
     queries::HOMES_EXTRA_TIMEOUT,
 };
 
-/// Extra time for the agent to save the drain of its host, and to inspect its processes.
+/// Extra response time for a host drain: the agent saves the drain to disk, and counts the open
+/// connections.
 const HOST_DRAIN_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
 /// Extra time for the agent to tell all others to forget a host.
 const FORGET_HOST_EXTRA_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for a change of the keys to reach all hosts.
+/// Extra response time for a key change, which has to reach all hosts.
 const KEY_CHANGE_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether instances are taken out of traffic or returned to it. Displays as the command's name.

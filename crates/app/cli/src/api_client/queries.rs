@@ -45,7 +45,7 @@ pub(crate) struct InstanceFilter<'a> {
 pub(crate) struct WaitCondition<'a> {
     pub(crate) version: Option<&'a str>,
     pub(crate) count: Option<u16>,
-    /// Whether to wait until the instances get no traffic instead.
+    /// Whether to wait for the opposite: that no host routes to the instances.
     pub(crate) is_gone: bool,
 }
 

@@ -75,7 +75,7 @@ impl AgentSettings {
         Some(&settings.find(|setting| setting.name == name)?.value)
     }
 
-    /// Returns the directories that the agent has in place of the defaults.
+    /// Returns the per-user directories that the agent uses in place of the system-wide defaults.
     pub(crate) fn user_directories(&self) -> UserDirectories {
         let path = |name: &str| {
             let mut settings = self.0.settings.iter();
@@ -112,7 +112,7 @@ impl AgentSettings {
 pub(crate) struct SettingsComparison {
     /// Address of the agent.
     agent: String,
-    /// Settings of the agent with different values.
+    /// The agent's settings whose values differ from the configuration.
     differing: Vec<Setting>,
 }
 

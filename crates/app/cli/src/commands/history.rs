@@ -168,8 +168,8 @@ fn describe_incident(incident: &Incident, output: &Output) -> String {
         } => match (previous, status) {
             (Status::Unknown, Status::Unknown) => "started",
             (Status::Unknown, Status::Unhealthy) => "not ready yet",
-            // A tombstone always means removal here, as the events of a dead host's instances are
-            // not listed.
+            // A tombstone always means removal here, because the history omits the instances that
+            // died with their host.
             (_, Status::Tombstone) if output.is_terminal() => "gone",
             (_, Status::Tombstone) => "removed",
             (Status::Tombstone, _) => {

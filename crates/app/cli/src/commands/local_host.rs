@@ -35,8 +35,8 @@ const AGENT_START_RETRY: RetryPolicy = RetryPolicy {
     interval: Duration::from_millis(100),
 };
 
-/// Retry policy for forgetting a service's home (the host with its data). The agent refuses that
-/// until it has noticed that the service is gone.
+/// Retry policy for forgetting a service's home (the host with its data). The agent rejects the
+/// request until it has noticed that the service is gone.
 const FORGET_HOME_RETRY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(10),
     interval: Duration::from_millis(200),

@@ -39,7 +39,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
     let document = agent.hosts_response().await?;
     let mut hosts = document.deserialize()?;
-    // Ages are relative to the agent's clock, which wrote the times.
+    // Fetch the agent's current time: ages must be computed by the clock that produced the
+    // timestamps.
     let overview = agent.overview().await?;
     if options.json {
         output.json(&staleness::mark_if_stale(&document.text, &overview))?;
@@ -136,7 +137,7 @@ fn hosts_table(hosts: &[Host], now: &str, failing: &FailingTraffic) -> Table {
     let mut headings = vec!["HOST", "STATE", "KIND", "ADDRESS", "HEARD"];
     headings.extend(has_places.then_some("PLACE"));
     headings.extend(Counts::TABLE_HEADINGS);
-    // Scripts read the columns before this one by their position.
+    // Add new columns only from here on: scripts read the earlier ones by position.
     headings.push("VERSION");
     headings.extend(has_keys.then_some("FINGERPRINT"));
     headings.extend(has_trouble.then_some("TROUBLE"));

@@ -16,7 +16,7 @@ use crate::{
     terminal::output::print_message,
 };
 
-/// Prints the warning for the agent of this host, if it applies.
+/// Prints a warning if this host's agent serves its API at a public address without a token.
 pub(super) async fn warn_if_api_is_public(agent: &AgentClient) {
     let overview = agent.overview().await.ok();
     if let Some((overview, settings)) = overview.zip(AgentSettings::fetch(agent).await)
@@ -26,7 +26,7 @@ pub(super) async fn warn_if_api_is_public(agent: &AgentClient) {
     }
 }
 
-/// Returns the warning for the agent of this host, if it applies.
+/// Returns a warning if this host's agent serves its API at a public address without a token.
 pub(super) fn public_api_warning(overview: &Overview, settings: &AgentSettings) -> Option<Problem> {
     // An older agent does not report `closed_to_public`, so check its setting too.
     let token_reads = settings

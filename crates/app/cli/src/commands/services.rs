@@ -94,7 +94,7 @@ async fn print_listing(
     options: &Options,
     output: &mut Output,
 ) -> Result<Exit, Error> {
-    // The lists are complete without the overview.
+    // Continue if the agent cannot provide the overview: the lists do not depend on it.
     let overview = agent
         .overview()
         .await
@@ -355,8 +355,8 @@ async fn non_home_copy_reasons(
     Ok(reasons)
 }
 
-/// Returns the description of one failed health check per service, by name. Only a few are fetched,
-/// so services that are down come first.
+/// Returns the description of one failed health check per service, keyed by service name. Only a
+/// few are fetched, and services that are down take priority.
 pub(super) async fn describe_failed_checks<'a>(
     agent: &AgentClient,
     overview: &Overview,
@@ -398,7 +398,7 @@ fn no_match_error(options: &Options, services: &[ServiceSummary]) -> Error {
     Error::msg(text)
 }
 
-/// Returns the remedy for a name that selects no service.
+/// Returns a hint for a name that matches no service: similar names, or else `sidecar explain`.
 pub(super) fn unknown_name_hint(name: &str, services: &[ServiceSummary]) -> String {
     let mut names = Vec::from_iter(services.iter().map(|service| service.name.as_str()));
     names.extend(

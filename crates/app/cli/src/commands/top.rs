@@ -31,7 +31,8 @@ use crate::{
 
 /// Delay after a failed request, and the minimum delay after a successful one.
 const REQUEST_DELAY_MIN: Duration = Duration::from_secs(1);
-/// Maximum number of projects with a hint, to leave the screen for the table.
+/// Maximum number of projects that get a hint about mode http, so that the table keeps most of the
+/// screen.
 const PROJECT_HINTS_MAX: usize = 2;
 const SPARKLINE_BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
@@ -68,12 +69,12 @@ enum Column {
 #[derive(Debug)]
 struct Sample {
     summary: TrafficSummary,
-    /// Services without a healthy instance. Their ports may be closed, so that their clients are
-    /// not counted.
+    /// The services that are down. They are listed separately because their ports may be closed,
+    /// and then they have no traffic to show.
     down: Vec<String>,
     /// Hints to enable mode http.
     hints: Vec<String>,
-    /// Remedy for a name that selects nothing.
+    /// A hint for the user, if the name on the command line matches no service or project.
     unknown: Option<String>,
 }
 

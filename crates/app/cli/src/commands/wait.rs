@@ -176,7 +176,7 @@ impl Options {
     }
 
     fn outcome_lines(&self, waited: &Waited, output: &Output) -> Vec<String> {
-        // The instances as users name them: `orders 1.4.2`.
+        // Name the instances as the user did, such as `orders 1.4.2`.
         let mut subject = self.subject.clone();
         subject.extend(self.version.iter().map(|version| format!(" {version}")));
         let (subject, timeout) = (printable(&subject), format_duration(self.timeout));

@@ -86,7 +86,7 @@ impl Options {
             "reset" => print_message(MISSED_CHANGES_MESSAGE),
             "change" => match sys::json::decode::<Change>(&event.data) {
                 Ok(change) if !is_wanted(&change.instance.name) => {}
-                // Line ends in JSON can only occur between tokens.
+                // Replacing line breaks is safe: in JSON they occur only between tokens.
                 Ok(_) if self.json => output.json(&event.data.replace(['\n', '\r'], " "))?,
                 Ok(mut change) => {
                     let was_down = down.track_change(&mut change, agent).await;
@@ -100,8 +100,8 @@ impl Options {
     }
 }
 
-/// Hosts and IDs of the instances on dead hosts. Events do not distinguish them from those of a
-/// host that has left.
+/// Host name and ID of each instance on a dead host. They are tracked here because a change event
+/// looks the same whether the host died or left.
 #[derive(Debug, Default)]
 struct DownInstances(BTreeSet<(String, String)>);
 

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use traffic::{ClusterTraffic, HostTraffic};
 
-/// An API that is not served yet.
+/// The local API of `sidecar connect`, set up but not yet listening.
 #[derive(Debug)]
 pub(super) struct LocalApi {
     api: Api,

@@ -24,10 +24,10 @@ use crate::api_client::{
 /// Interval at which the agent is polled for services and routes. Changes of instances do not wait
 /// for it, as the agent's proxy applies those itself.
 const AGENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for an agent that has just started to get its routes.
+/// How long to wait for an agent that has just started to have its routes.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The agent of this host.
+/// The agent of this host, whose proxy serves the forwarded ports.
 #[derive(Debug)]
 pub(super) struct Member {
     agent: AgentClient,

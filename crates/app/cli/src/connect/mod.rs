@@ -48,7 +48,7 @@ use crate::terminal::{Output, output::print_message};
 /// How long to wait for the first contact with a cluster member before running the command after
 /// `--`. Without such a command, the wait is unlimited.
 const FIRST_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Capacity of the queue of the proxy's traffic samples to send to a member.
+/// Maximum number of traffic samples that wait to be sent to a cluster member.
 const QUEUED_SAMPLES_MAX: usize = 16;
 
 /// Command line options.
@@ -111,7 +111,7 @@ enum Role {
     /// Runs as a guest of the cluster. The settings are kept because they hold the lock on the
     /// directory for stand-in sockets.
     Guest(Box<(LocalApi, GuestSettings)>),
-    /// A cluster member, with this host's name.
+    /// Runs on a cluster member; holds this host's name.
     Member(String),
 }
 
@@ -168,7 +168,7 @@ async fn connect(
     }
 }
 
-/// Returns the proxy for the local ports, and its inputs.
+/// Creates the proxy for the local ports, and the runner that feeds it routes.
 fn local_proxy(
     mut options: builtin::Options,
     outputs: &GuestOutputs,

@@ -26,8 +26,8 @@ const SHARED_VARIABLES: [&str; 6] = [
     "SIDECAR_LOGGING_FORMAT",
     "SIDECAR_PROXY_RESPONSE_TIMEOUT",
 ];
-/// Directory of the socket for stand-ins, below the state directory. It differs from an agent's, as
-/// both may share a state directory.
+/// Subdirectory of the state directory with the socket for stand-ins (containers that forward to
+/// the cluster). An agent uses another name, as it may share the state directory with this process.
 const STAND_INS_DIR: &str = "guest";
 
 #[derive(Debug)]
@@ -55,7 +55,8 @@ impl GuestSettings {
             .is_some_and(|text| !text.is_empty() && JoinToken::parse(text).is_err())
     }
 
-    /// Reads the variables. A guest that runs a program logs only warnings.
+    /// Reads the settings from the environment. With `has_program`, the default log level is `warn`
+    /// instead of `info`.
     pub(super) fn from_environment(has_program: bool) -> Result<Self, Error> {
         let all = environment();
         let remedy = "run `sudo sidecar invite --guest` on a cluster member, and set SIDECAR_JOIN on this \

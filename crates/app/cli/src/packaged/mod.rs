@@ -93,7 +93,8 @@ impl PackagedService {
         }
     }
 
-    /// Returns what the user of `sidecar COMMAND` has to know about the service.
+    /// Returns the findings about the systemd service and its settings. `command` is the current
+    /// subcommand, which a suggested fix may repeat with `sudo`.
     pub(crate) fn findings(&self, command: &str) -> Vec<Finding> {
         let errors = self.resolve_config().err().unwrap_or_default();
         let mut problems = match &self.settings {

@@ -12,7 +12,8 @@ use super::{
     wrap::{COMMAND_MARKER, display_width},
 };
 
-/// Longest text that stays on one line, however wide the terminal is.
+/// Maximum width of a problem printed on one line. A longer one gets a separate line for its cause,
+/// even in a wider terminal.
 const ONE_LINE_COLUMNS_MAX: usize = 100;
 
 /// Formats a step as one item for [`Output::lines`]: `✗ port  result: cause → fix`.

@@ -2,7 +2,7 @@
 
 const ESCAPE: u8 = 0x1b;
 
-/// A key that a command can use.
+/// A decoded key press.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Key {
     Letter(u8),

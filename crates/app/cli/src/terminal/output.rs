@@ -26,7 +26,8 @@ const DEFAULT_WIDTH: usize = 80;
 /// Interval between checks whether the reader has closed the output.
 const STDOUT_CLOSED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Colours for terminals, by their ANSI codes. They only repeat information that the text has, too.
+/// Terminal colours, by their ANSI codes. Colour is never the only way in which output conveys
+/// something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Colour {
     Red = 31,

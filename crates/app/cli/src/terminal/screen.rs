@@ -32,7 +32,7 @@ pub(crate) enum Input {
     Letter(u8),
     /// The user has scrolled, or resized the terminal.
     Redraw,
-    /// A signal, or the end of the input.
+    /// The command should exit: SIGINT or SIGTERM has arrived, or the input has ended.
     End,
 }
 

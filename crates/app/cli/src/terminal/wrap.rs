@@ -13,8 +13,8 @@ const SHELL_CONTINUATION: &str = " \\";
 /// limit, the item stays as it is.
 ///
 /// Each further paragraph of the item starts a line at the hanging indent. Text between backticks
-/// stays on one line if it fits, and is otherwise broken like a [`COMMAND_MARKER`]: between shell
-/// words, with a backslash.
+/// stays on one line if it fits, and is otherwise broken like a shell command (see
+/// [`COMMAND_MARKER`]): between shell words, with a backslash.
 pub(crate) fn wrap_to_width(item: &str, width: usize) -> String {
     if width == usize::MAX || (display_width(item) <= width && !item.contains('\n')) {
         return item.to_owned();

@@ -81,7 +81,7 @@ pub(super) async fn complete(
     Ok(Exit::Ok)
 }
 
-/// The parser state after the complete words of a command line.
+/// The state of parsing a command line, up to the word that is being completed.
 struct CompletionContext<'a> {
     command: &'a Command,
     /// Flag whose value is the next word.

@@ -45,7 +45,7 @@ pub(in crate::commands) struct ProjectOptions {
 }
 
 impl ProjectOptions {
-    /// Adds these flags to the other `options` of a command.
+    /// Combines these flags with a command's other `options` into an `Invocation`.
     pub(in crate::commands) fn to_invocation(&self, options: DeployOptions) -> Invocation {
         Invocation {
             services: match self.services.is_empty() && !self.none {

@@ -46,7 +46,8 @@ pub(super) async fn deploy(
     let facts = PlanInputs::gather(source, invocation, connection, CONSOLE).await?;
     let (source, stage) = (&facts.source, invocation.stage());
     facts.require_deploy_support()?;
-    // Skip the commit if `sidecar up` sent the files: the host's checkout says nothing about them.
+    // Do not look up the Git commit if `sidecar up` sent the files: they do not come from this
+    // host's checkout.
     let commit = source
         .sent
         .is_none()
@@ -98,7 +99,8 @@ pub(super) async fn deploy(
         }
     }
     for change in facts.commit(&plan, draft, connection).await? {
-        // `sidecar up` has reported the home of a service that it moves.
+        // Print nothing for a service whose data `sidecar up` is moving: that command has already
+        // reported the new host.
         let mut moving = stage.iter().flat_map(|stage| &stage.moving);
         if !moving.any(|name| release.qualified_name(name) == change.service) {
             progress.print_lines(&home::home_change_lines(&change, &facts.cluster.instances));
@@ -183,8 +185,8 @@ async fn roll_out(
     let outcome = rollout.run(steps).await;
     progress.finish(DeployOutcome::from_result(&outcome));
     if !steps.is_empty() {
-        // Preserve the containers' images now: the user may run their own build before the next
-        // deploy.
+        // Pin the containers' images now: the user may run a build that replaces their tags before
+        // the next deploy.
         CONSOLE.warn_if_failed(snapshots::pin_images(docker, &release.project.name).await);
         CONSOLE.warn_if_failed(snapshots::unpin_images(docker).await);
     }
@@ -250,7 +252,8 @@ fn validate_service_selection(release: &Release<'_>, options: &DeployOptions) ->
     Ok(())
 }
 
-/// Reads the project once no other deploy of it runs on this host.
+/// Waits for this host's deploy lock of the project, and reads the project. A dry run takes no
+/// lock.
 async fn lock_project(
     invocation: &Invocation,
     progress: &ProgressPrinter<'_>,

@@ -65,7 +65,7 @@ pub(super) fn unread_override_notice(target: &OverrideFile) -> String {
     ))
 }
 
-/// The output of `--dry-run`.
+/// Returns the output of `--dry-run`: the numbered actions that a deploy would take.
 pub(super) fn dry_run_lines(
     release: &Release<'_>,
     steps: &[Step<'_>],

@@ -41,8 +41,8 @@ pub(super) async fn check_running_agent(
     let (overview, local): (Overview, Local) = match documents {
         Ok(documents) => documents,
         Err(failure) => {
-            // An error response shows that an agent is running, so it is expected to occupy its
-            // ports.
+            // Decide whether an agent is running despite the error. If one is, `doctor` must not
+            // report its ports as taken.
             let has_answered = match failure.exit {
                 Exit::Unreachable => false,
                 Exit::Refused => true,

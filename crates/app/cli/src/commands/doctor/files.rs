@@ -26,7 +26,8 @@ async fn check_key_file(path: &Path, is_running: bool) -> Result<Finding, Proble
     if !is_running {
         key_file::load_file(path).await?;
     }
-    // Container engines mount secrets readable by all users of the container.
+    // Do not check the mode below `/run/secrets`: Docker mounts secrets there as readable by all
+    // users of the container.
     let problem =
         permissive_mode_warning("keys", path, 0o007).filter(|_| !path.starts_with("/run/secrets"));
     let what = format!("the gossip keys are in {}", path.display());

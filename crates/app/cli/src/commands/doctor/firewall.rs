@@ -34,8 +34,8 @@ use crate::api_client::agent::AgentClient;
 
 /// Timeout for requests to the Docker daemon.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for a connection. A bridge without containers drops packets until its first port is up,
-/// and Linux retransmits after 1 s and 3 s.
+/// Timeout for a test connection. A bridge without containers drops packets until its first port is
+/// up, and Linux retransmits after 1 s and 3 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum numbers of tested networks and service ports.
 const TESTED_NETWORKS_MAX: usize = 16;
@@ -261,7 +261,7 @@ fn firewall_allow_commands(
             table,
             name,
         } = chain;
-        // In older versions of nft, a set cannot hold a pattern.
+        // Add one rule per pattern: in older versions of nft, a set cannot hold a wildcard.
         for pattern in patterns {
             let rule = format!(
                 "insert rule {family} {table} {name} iifname {pattern:?} ip daddr {to} accept"

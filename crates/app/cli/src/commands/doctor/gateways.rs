@@ -82,7 +82,8 @@ fn no_route_warning(client: &ClientContainer, config: &Config) -> Problem {
         "it tried to connect outside its network {}, which is internal or lacks {family}",
         client.networks.join(", ")
     );
-    // With the kernel as the data plane, a container connects to other hosts by itself.
+    // With the kernel data plane, a container connects to other hosts directly, so its network
+    // needs NAT.
     let (option, effect) = match config.proxy {
         DataPlaneKind::Kernel => ("", "also gives it internet access"),
         _ => (

@@ -23,7 +23,7 @@ const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of tested containers.
 const TESTED_CONTAINERS_MAX: usize = 8;
-/// Maximum number of name servers that resolvers use.
+/// Maximum number of `nameserver` lines that the C library's resolver uses.
 const NAME_SERVERS_MAX: usize = 3;
 const DNS_PORT: u16 = 53;
 /// A query for the address of `services.sidecar`, which always exists.
@@ -33,7 +33,7 @@ const RESOLV_CONF_PATHS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/
 /// The Docker network that the suggested fix creates.
 const SUGGESTED_NETWORK_NAME: &str = "sidecar-names";
 
-/// Answer of one name server.
+/// The result of querying one name server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LookupOutcome {
     Found,
@@ -48,8 +48,8 @@ struct ContainerLookup {
     servers: Vec<IpAddr>,
     answers: Vec<LookupOutcome>,
     has_musl: bool,
-    /// Whether the agent's DNS server does not answer a direct query. Docker's embedded DNS server
-    /// hides that.
+    /// Whether the agent's DNS server fails to answer a direct query from the container. A query
+    /// through Docker's embedded DNS server would not reveal that.
     is_agent_silent: bool,
 }
 
@@ -133,7 +133,8 @@ async fn with_cause_and_fix(
     }
     let servers = [agent].into_iter().chain(others).take(NAME_SERVERS_MAX);
     let servers: Vec<String> = servers.map(|ip| ip.to_string()).collect();
-    // In all networks but the default one, Docker's embedded DNS server tries these in order.
+    // Move a musl container off the default network: in every other network, Docker's embedded DNS
+    // server tries the servers in order, instead of all at once as musl does.
     let has_own_server = lookup.servers.iter().any(IpAddr::is_loopback);
     let network = (lookup.has_musl && !has_own_server).then_some(SUGGESTED_NETWORK_NAME);
     let place = network.map_or("", |_| ", outside of the default network");

@@ -37,7 +37,7 @@ pub(super) async fn check_seeds(seeds: &Seeds) -> Vec<Finding> {
         .map(|seed| probe_seed(seeds, seed));
     let results = join_all(tests).await;
     let offsets = results.iter().flatten().flatten().copied().collect();
-    // One seed is enough to join.
+    // One seed is enough to join, so the other seeds' failures are then only warnings.
     let one_answers = results.iter().any(Result::is_ok);
     let findings = results
         .into_iter()

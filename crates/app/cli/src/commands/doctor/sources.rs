@@ -17,7 +17,7 @@ use crate::static_check;
 
 /// Timeout for listing the pods of a cluster.
 const POD_LIST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of problems of pods to show.
+/// Maximum number of pod problems to show.
 const POD_PROBLEMS_MAX: usize = 8;
 /// Timeout for a ping of the Docker daemon.
 const DOCKER_PING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -89,7 +89,8 @@ async fn check_docker(
 async fn check_static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
     let path = config.static_file.to_string_lossy();
     let command = format!("sidecar static check {}", shell_quote(&path));
-    // This fails only without a usable address, which has its own finding.
+    // The preview fails only if the host has no address to advertise, and another check reports
+    // that.
     let Ok(checked) = static_check::preview_file(config, config.static_file.clone()).await else {
         return Ok(Vec::new());
     };

@@ -155,7 +155,8 @@ impl Options {
         }
         let is_confirmed = match commanded.applied {
             Some(applied) => is_confirmed_by_all(&applied),
-            // If the agent reports no confirmations, a requested wait counts as unconfirmed.
+            // The agent reported no confirmations, which is a failure only if the user asked to
+            // wait for them.
             None => self.wait.is_none(),
         };
         Ok(if is_confirmed {

@@ -6,12 +6,13 @@ use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
 use config::Config;
 
-/// Process of the running agent.
+/// The process ID of the running agent.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AgentProcess(u32);
 
 impl AgentProcess {
-    /// Returns the owner of the gossip port; `None` if this user or this container cannot see it.
+    /// Finds the agent as the process that owns the gossip port; `None` if this user or this
+    /// container cannot see it.
     pub(super) fn find(config: &Config) -> Option<Self> {
         // Look up the UDP port, because the proxy process may own the TCP port.
         let owner = net::port_owner::find_owner(catalog::Protocol::Udp, config.gossip_bind)?;

@@ -71,7 +71,7 @@ pub struct Options {
 
 fn parse_scope_name(text: &str) -> Result<String, &'static str> {
     let name = text.trim().trim_end_matches('/');
-    // An empty list would allow all services.
+    // Reject an empty name: an invitation without names would allow all services.
     match name.len() {
         1..=255 => Ok(name.to_owned()),
         _ => Err("expected the name of a service or project"),
@@ -127,8 +127,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Makes an agent without a key create a private cluster. While the agent is alone, `--via` also
-/// selects its advertised address.
+/// Makes an agent without a key create a private cluster. If the agent is the cluster's only host,
+/// `--via` also sets its advertised address.
 async fn ensure_cluster_key(
     running: LocalAgentHandle,
     options: &Options,

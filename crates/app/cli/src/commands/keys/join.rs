@@ -197,8 +197,8 @@ pub(super) async fn send_join_line(
     ))
 }
 
-/// Waits until the agent is ready, with peers if it should have some. Also succeeds if it has
-/// joined but still waits for a local component.
+/// Waits until the agent is ready, with peers if it should have some. After the timeout, it is
+/// enough that the agent has joined, even if it still waits for a local component.
 async fn await_membership(agent: &AgentClient, has_peers: bool) -> Result<Overview, Error> {
     let is_member = |overview: &Overview| !has_peers || overview.hosts.alive > 1;
     match poll_overview_until(agent, |overview| {

@@ -325,7 +325,8 @@ impl LocalAgentHandle {
         KeyTestResult::Unanswered
     }
 
-    /// Returns the keys with which to restart an agent that gossips in plain text.
+    /// Loads or creates the keys for an agent that has none yet and gossips in plain text. The
+    /// agent uses them after a restart.
     fn initial_keys(&self) -> Result<KeyDocument, Error> {
         let directory = state_directory(&self.config)?;
         if self.sees_same_file(directory) == Some(false) || self.settings.is_in_other_netns() {

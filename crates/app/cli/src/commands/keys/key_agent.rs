@@ -234,7 +234,7 @@ fn container_remedy(process: Option<AgentProcess>, command: &str) -> String {
     )
 }
 
-/// Returns the first few addresses in join line format, without the default port.
+/// Formats the first few addresses as seeds for a join line, omitting the default port.
 pub(super) fn format_seeds(addresses: impl Iterator<Item = String>) -> Vec<String> {
     let without_default_port =
         |seed: String| match seed.strip_suffix(&format!(":{DEFAULT_SEED_PORT}")) {

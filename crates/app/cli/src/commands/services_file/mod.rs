@@ -125,7 +125,7 @@ async fn keep_file_updated(
 /// Waits until the services may have changed.
 async fn next_change(agent: &AgentClient, changes: &mut Option<Subscription>) {
     let Some(subscription) = changes else {
-        // Changes before the subscription are unknown, so update now.
+        // Return right after subscribing, as earlier changes may have been missed.
         *changes = agent.subscribe_to_changes(None).await.ok();
         return;
     };

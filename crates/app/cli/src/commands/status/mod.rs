@@ -54,7 +54,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     Ok(Exit::Ok)
 }
 
-/// Returns the warning with which `doctor` refers to `sidecar status`, if the cluster has problems
+/// Returns a warning for `doctor` that points to `sidecar status`, if the cluster has problems
 /// beyond those of the agent's host.
 pub(super) async fn cluster_warning(agent: &AgentClient) -> Option<Problem> {
     report::cluster_warning(&Box::pin(fetch_inputs(agent)).await.ok()?)

@@ -57,7 +57,7 @@ impl StatusInputs {
 #[derive(Debug, Serialize)]
 pub(super) struct Report<'a> {
     pub(super) overview: &'a Overview,
-    /// Address of this host's gossip.
+    /// This host's gossip address.
     pub(super) address: Option<&'a str>,
     pub(super) page: String,
     /// Number of services by condition, without idle ones.
@@ -69,7 +69,7 @@ pub(super) struct Report<'a> {
     pub(super) projects: BTreeMap<&'a str, BTreeMap<&'a str, BTreeSet<&'a str>>>,
     /// The problems, failures first.
     pub(super) problems: Vec<Finding>,
-    /// Where to learn more about the first problem.
+    /// The command or advice to suggest for the first problem.
     #[serde(skip)]
     pub(super) next_step: Option<String>,
     /// Informational notes that are not problems.
@@ -91,7 +91,7 @@ impl<'a> Report<'a> {
         let (mut problems, warnings): (Vec<_>, Vec<_>) = ordered_problems(documents)
             .into_iter()
             .partition(|entry| entry.problem.severity == Severity::Failed);
-        // A Docker outage on any host causes other failures, such as services that are down.
+        // List Docker outages first: they cause other failures, such as services that are down.
         problems.sort_by_key(|entry| entry.problem.part != SourceName::Docker.component());
         problems.extend(warnings);
         let next_step = problems.first().map(next_step);
@@ -157,8 +157,8 @@ pub(super) fn cluster_warning(documents: &StatusInputs) -> Option<Problem> {
     Some(Problem::warning("cluster", what).run("sidecar status"))
 }
 
-/// Returns where to learn more about a problem. For a host's own problems that is `doctor`, which
-/// shows their fixes in full.
+/// Returns the command or advice to suggest for a problem. For a host's own problems that is
+/// `sidecar doctor`, which shows their fixes in full.
 fn next_step(ClusterProblem { hosts, problem }: &ClusterProblem) -> String {
     let says_more = ["sidecar explain ", "sidecar members"]
         .iter()
@@ -275,8 +275,8 @@ fn member_problems(documents: &StatusInputs) -> impl Iterator<Item = &ClusterPro
     reported.filter(|entry| !is_redundant_check_warning(&entry.problem, documents))
 }
 
-/// Whether a warning about an unhealthy instance adds nothing to the line about its service or
-/// about a running deploy.
+/// Whether a health check warning is redundant, because the report already gives the same cause for
+/// its service, or because a running deploy is replacing that service.
 fn is_redundant_check_warning(problem: &Problem, documents: &StatusInputs) -> bool {
     if problem.part != "check" || problem.severity == Severity::Failed {
         return false;

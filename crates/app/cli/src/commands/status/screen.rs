@@ -40,7 +40,7 @@ pub(super) fn screen_lines(report: &Report<'_>, output: &Output) -> Vec<String> 
         None => output.paint(Colour::Green, "no problems found"),
     };
     let mut projects = project_lines(report);
-    // Each of the two sections follows a blank row.
+    // The `+ 2` is for the blank rows above the projects and above the problems.
     let mut room = SCREEN_ROWS_MAX.saturating_sub(
         count_screen_rows(&lines, width)
             + count_screen_rows(std::slice::from_ref(&advice), width)

@@ -6,7 +6,7 @@ use compose::output::{self, BUILD_ACTION, PULL_ACTION, STAND_IN_NOUN, StepLine, 
 
 use super::DeployOutcome;
 
-/// Maximum number of rows. The steps of further services are printed as in a pipe.
+/// Maximum number of rows on the board. Once it is full, further steps are printed as plain lines.
 const ROWS_MAX: usize = 2000;
 
 #[derive(Debug, Default)]

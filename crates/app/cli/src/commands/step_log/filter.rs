@@ -1,5 +1,5 @@
-//! Drops a deploy's repeated warnings and notes, and collects the services that saw no requests. No
-//! I/O.
+//! Drops a deploy's repeated warnings and notes, and collects the services whose new containers got
+//! no requests while they were watched. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

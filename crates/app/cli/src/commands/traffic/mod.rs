@@ -64,7 +64,8 @@ impl FailingTraffic {
         failing
     }
 
-    /// Adds the services whose calls have only begun to fail, or whose few calls fail repeatedly.
+    /// Marks further services as failing, based on the last 10 s (`latest`): those whose calls have
+    /// only begun to fail, and those whose few calls fail repeatedly.
     fn add_short_window_failures(&mut self, latest: Vec<ServiceTraffic>) {
         for figures in latest.into_iter().filter(|figures| figures.errors > 0) {
             let mut services = self.services.iter_mut();
@@ -130,7 +131,8 @@ impl FailingTraffic {
         self.services.iter().any(|service| service.name == name)
     }
 
-    /// Names the services that are down, by their instances or by their calls; see [`down`].
+    /// Names the services that are down, by their instances or by their calls; see
+    /// [`down_service_names`].
     pub(super) fn down_services(&self, services: &[ServiceSummary]) -> Vec<String> {
         down_service_names(services, &self.services)
     }

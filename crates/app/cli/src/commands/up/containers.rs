@@ -231,8 +231,8 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     Err(Error::msg(format!("cannot run ssh: {error}")))
 }
 
-/// Returns the `--env` flag for a variable. A missing value is filled in here, as Docker on the
-/// host would take it from the wrong shell.
+/// Returns the `--env` flag for a variable. A variable without a value gets it from this process's
+/// environment, because Docker would look it up on the remote host.
 fn env_flag(variable: &str) -> Option<String> {
     Some(match variable.contains('=') {
         true => format!("--env={variable}"),

@@ -78,7 +78,8 @@ pub(super) fn interrupted_message(hosts: &[Host], rollback: &Rollback) -> String
     }
 }
 
-/// The commit of the old containers, if they agree on one that differs from the new one.
+/// Returns the Git commit that the outdated containers run, if they all run the same one and it
+/// differs from the commit being deployed.
 fn old_commit(hosts: &[Host]) -> Option<&str> {
     let mut commits = BTreeSet::new();
     for status in hosts.iter().flat_map(|host| &host.statuses) {

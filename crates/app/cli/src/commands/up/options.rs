@@ -68,7 +68,7 @@ impl Target {
         Ok(Checkout::open(&file)?)
     }
 
-    /// Logs in to the hosts. `line` prints their output.
+    /// Opens an SSH session to each host. `line` prints each line of their output.
     pub(super) fn connect(
         &self,
         checkout: &Checkout,

@@ -31,7 +31,7 @@ pub(super) fn print_problems(problems: &[Problem]) {
     merged.into_iter().for_each(finding::print);
 }
 
-/// The output of `--dry-run`.
+/// Builds the table of steps that `--dry-run` prints.
 pub(super) fn dry_run_table(
     hosts: &[Host],
     RunPlan { joining, steps, .. }: &RunPlan,

@@ -10,8 +10,8 @@ use crate::terminal::output::print_message;
 /// The exit code that a shell reports for a process killed by SIGINT.
 const SIGINT_EXIT_CODE: i32 = 130;
 
-/// Forwards Ctrl-C to `interruption` from a separate thread, since the deploy blocks its own. If
-/// that cannot be set up, the signal keeps its usual effect.
+/// Forwards Ctrl-C to `interruption` from a separate thread, since the deploy blocks the calling
+/// thread. If that cannot be set up, the signal keeps its usual effect.
 pub(super) fn forward_ctrl_c(interruption: Interruption) {
     let listen = async move {
         ctrl_c().await.ok()?;
