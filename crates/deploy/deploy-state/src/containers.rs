@@ -24,17 +24,17 @@ pub struct DeployedContainer {
     pub project: String,
     /// The Compose service name; empty for a stand-in.
     pub service: String,
-    /// Short ID of its image.
+    /// The short ID of the container's image.
     pub image: String,
-    /// Whether a rollback has created it from a snapshot.
+    /// Whether a rollback has created the container from a snapshot.
     pub is_restored: bool,
     pub state: RunState,
     /// The status of the container's service instance. Filled in by the caller.
     pub instance: Option<Status>,
     /// Whether the container was OOM-killed.
     pub is_out_of_memory: bool,
-    /// Set if Docker has restarted the container or is about to, within the requested
-    /// [`HistoryDepth`].
+    /// The container's restart count and last run, if Docker has restarted it or is about to. Read
+    /// only as far back as the requested [`HistoryDepth`].
     pub restart: Option<RestartInfo>,
     /// Time since the container last started; zero if that is outside the requested
     /// [`HistoryDepth`].
@@ -49,7 +49,7 @@ pub enum RunState {
     Unhealthy,
     Paused,
     Restarting,
-    /// Holds the exit code, or `None` if the container never started.
+    /// The container is stopped. Holds the exit code, or `None` if it never started.
     Stopped(Option<i64>),
 }
 

@@ -28,7 +28,7 @@ pub struct DeployRecord {
     /// The cluster members that took part in the deploy.
     #[serde(default)]
     pub hosts: Vec<String>,
-    /// See [`ProjectHosts::current`].
+    /// The hosts that belong to the project now; see [`ProjectHosts::current`].
     #[serde(default)]
     current_hosts: Option<BTreeSet<String>>,
     /// Whether the project has had a container since the deploy began.

@@ -33,7 +33,7 @@ const DEPLOYS_FILE: StateFile = StateFile {
     kind: RetentionPolicy::MustBeFresh,
     loss_effect: "the revision and the services of each project are unknown until its next deploy",
 };
-/// Maximum number of projects. The oldest deploy is forgotten.
+/// Maximum number of recorded projects. Beyond it, the oldest record is dropped.
 const PROJECTS_MAX: usize = 128;
 /// Timeout for Docker requests while another member or a metrics scrape is waiting.
 pub const DOCKER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,7 +78,7 @@ impl DeployStore {
     }
 
     /// Watches container exits from the first deploy on, and records the services that finish their
-    /// work. After a reboot, Docker could not tell those from stopped ones.
+    /// work. After a reboot, Docker could not tell a finished service from one that was stopped.
     pub async fn follow_exits(&self) {
         let Some(client) = self.docker.clone() else {
             return;

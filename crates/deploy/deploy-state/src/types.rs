@@ -233,7 +233,7 @@ impl ContainerStatus {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Difference {
-    /// `outdated`, `stopped`, `restarting` or `unhealthy`.
+    /// The kind of difference: `outdated`, `stopped`, `restarting` or `unhealthy`.
     pub kind: DifferenceKind,
     /// The ID of the new container that has failed, if there is one.
     pub container: Option<String>,
