@@ -1,4 +1,5 @@
-//! The protocol between `sidecar up` and the session on a host.
+//! The protocol between `sidecar up` and the session on a host. *Laptop* means the machine that
+//! runs the command.
 //!
 //! Laptops and hosts upgrade at different times. So every field has a default that must match the
 //! behaviour of earlier versions, and a new request goes only to hosts whose [`ProtocolRevision`]
@@ -174,7 +175,7 @@ impl LogSelection {
 #[serde(default)]
 pub struct HostDescription {
     pub revision: ProtocolRevision,
-    /// The host's name in the cluster. Empty in a read-only session, which needs no agent.
+    /// The host's name in the cluster. It is empty in a read-only session, which needs no agent.
     pub name: String,
     pub has_key: bool,
     /// The name and address of this host, and then those of all other members, alive or dead.
@@ -183,8 +184,8 @@ pub struct HostDescription {
     /// Whether only volumes are left of the project, as after a plain `down`. Then it may have run
     /// in another directory.
     pub was_taken_down: bool,
-    /// For a project without containers or a placement: another directory with its name and a
-    /// Compose file.
+    /// Another directory that has the project's name and a Compose file. Set only if the project
+    /// has neither containers nor a placement.
     pub unused_directory: Option<String>,
     /// The services in the host's last placement, or else those that plain Compose runs there.
     pub services: Vec<String>,
@@ -207,7 +208,7 @@ pub struct Container {
     pub ports: String,
 }
 
-/// The release as one host sees it.
+/// The result of one host's preflight checks: its view of the services, mounts and files.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostReport {
@@ -240,7 +241,7 @@ compose::tuple_struct! {
     pub struct HostFile {
         pub path: String,
         pub content_id: String,
-        /// The checkout that once sent it; empty if none did.
+        /// The checkout that once uploaded the file; empty if none did.
         pub sender: String,
     }
 }
@@ -251,7 +252,7 @@ pub struct Service {
     pub name: String,
     /// The service's cluster-wide name.
     pub qualified: String,
-    /// Whether plain Compose would start it.
+    /// Whether plain Compose would start the service.
     pub is_active: bool,
     pub is_job: bool,
     /// Whether this host would run the service: it is placed here, or is a job that a placed
@@ -346,7 +347,7 @@ impl MountInput {
 pub enum Access {
     #[default]
     ReadOnly,
-    /// A text file or scripts without `:ro`.
+    /// The mount is writable (no `:ro`), but holds a configuration file or scripts.
     Config,
     /// This or another service may store files in the mount, so the data rule applies.
     Data,
@@ -355,12 +356,12 @@ pub enum Access {
 /// The files in a mount that did not come from the checkout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HostFiles {
-    /// The host did not check.
+    /// The host did not look for such files.
     #[default]
     Unknown,
     None,
-    /// There are such files. Includes their hash, unless they are too many, too large or
-    /// unreadable.
+    /// The mount has files that did not come from the checkout. Includes their hash, unless they
+    /// are too many, too large or unreadable.
     Some(Option<u64>),
 }
 
@@ -413,7 +414,7 @@ pub struct ImageHistory {
     pub deploys: Vec<PastDeploy>,
 }
 
-/// What a host has to do, once it has the images.
+/// The work that remains for a host once it has built and pulled the images.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostWork {
@@ -461,7 +462,7 @@ pub struct Teardown {
     pub stand_ins: usize,
     pub networks: Vec<String>,
     pub volumes: Vec<String>,
-    /// Where the services mount volumes.
+    /// The volume mounts of the project's services.
     pub mounts: Vec<DataMount>,
     /// The cluster-wide names of the services for which the cluster will forget the data home (the
     /// host that holds their data).

@@ -12,7 +12,7 @@ use crate::messages::{
     ProtocolRevision, Service, Teardown, compat::StageRequest,
 };
 
-/// The user's arguments.
+/// The command-line arguments of `sidecar up`.
 #[derive(Debug, Clone, Default)]
 pub struct UpOptions {
     /// The services to deploy; empty for all.
@@ -54,12 +54,12 @@ pub struct Host {
     pub listed: Vec<String>,
     /// The services that the host has at the end of this run.
     pub placement: Vec<String>,
-    /// Whether its login shell prints to standard output.
+    /// Whether the host's login shell prints to standard output.
     pub has_banner: bool,
     pub description: HostDescription,
     pub report: HostReport,
     pub image_history: ImageHistory,
-    /// The files whose content this run has sent to it.
+    /// The files whose content this run has uploaded to the host.
     pub received: Vec<String>,
     pub work: HostWork,
     /// The result of the last comparison with the host's desired state.

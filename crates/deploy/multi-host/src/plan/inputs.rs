@@ -1,8 +1,8 @@
 //! Plans copies of *inputs*: the mounts, secrets and configs that a service reads from its host. A
 //! new host needs these files too, or its containers would serve from an empty directory.
 //!
-//! Mounts in which services store data are handled by the data rule (`compose::rules::data_state`).
-//! This module covers all others.
+//! Mounts in which services store data are handled by the data rule (`compose::rules::data`). This
+//! module covers all others.
 
 use compose::rules::{DataState, FailedCheck};
 use problem::{Error, Problem};
@@ -322,7 +322,8 @@ impl InputPair<'_> {
     }
 }
 
-/// Fills in the sizes, and drops the copies that another one covers. Returns the errors.
+/// Fills in the size of each copy, and drops copies that another one covers. Returns an error for
+/// each target that already has files or lacks disk space.
 pub(crate) fn check_copies(
     copies: &mut Vec<InputCopy>,
     hosts: &[Host],

@@ -79,7 +79,8 @@ impl<'a> Mounts<'a> {
         })
     }
 
-    /// The input of the data rule, for each host.
+    /// Returns each host's facts about a service's data, from which the data rule decides where the
+    /// service may run.
     pub(super) fn data_facts(&self, name: &str) -> Vec<HostFacts<'a>> {
         let is_risk = |check: &&FailedCheck| check.is_about_data() && check.problem.subject == name;
         Vec::from_iter(self.hosts.iter().enumerate().map(|(index, host)| {

@@ -309,7 +309,7 @@ fn relative_source<'a>(outer: &DataMount, inner: &'a DataMount) -> Option<&'a Pa
     Path::new(&inner.source).strip_prefix(&outer.source).ok()
 }
 
-/// The mount that the same service has at the same path on another host.
+/// Returns the data mount on `host` that has the same service and container path as `of`.
 pub(super) fn matching_mount_on_host<'a>(
     hosts: &'a [Host],
     host: usize,

@@ -310,7 +310,8 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Whether a host has an instance that takes calls until the new ones do.
+    /// Whether some host already runs the service, and serves its calls until the new containers
+    /// are ready.
     fn is_serving(&self, Service { name, .. }: &Service) -> bool {
         let is_moved = self.moves.iter().any(|moved| moved.services.contains(name));
         let runs = |host: &Host| {

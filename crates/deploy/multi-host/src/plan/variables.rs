@@ -58,7 +58,8 @@ pub(crate) fn changed_variables(host: &Host, shell: &Environment) -> Vec<String>
     digests.into_keys().collect()
 }
 
-/// The listed variables that the shell lacks, and that a host has stored.
+/// Returns the forwarded variables that are unset in this shell, and for which the host reuses a
+/// stored value.
 pub(crate) fn reused_variables(
     host: &Host,
     shell: &Environment,

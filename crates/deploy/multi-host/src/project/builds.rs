@@ -1,4 +1,4 @@
-//! The files that a build takes from the checkout, as far as its Dockerfile shows. Pure.
+//! The files that a build takes from the checkout, as far as its Dockerfile shows. Does no I/O.
 
 use super::yaml::resolve_in_project;
 

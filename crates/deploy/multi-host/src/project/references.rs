@@ -72,7 +72,7 @@ pub struct ComposeReferences {
 /// A path of the user's machine that plain Compose would give to a container.
 #[derive(Debug)]
 pub(crate) struct Bind {
-    /// Relative to the project's directory. It may begin with `..` or `~`.
+    /// The source path, relative to the project directory. It may begin with `..` or `~`.
     pub(crate) source: String,
     /// The path in the container; empty for a secret or an env file.
     pub(crate) target: String,
@@ -373,8 +373,8 @@ impl ComposeFileReader<'_> {
         }
     }
 
-    /// Like [`ComposeFileReader::project_paths`], for the files that a container gets. Those
-    /// outside the project are noted too.
+    /// Returns the project paths of the env files, secrets or configs that `value` names. Relative
+    /// paths that lead outside the project are recorded in `binds`.
     fn input_files(&mut self, value: &Value, base: &str) -> Vec<String> {
         let names = raw_strings(value).flat_map(variables::variable_names);
         self.found.path_variables.extend(names.map(str::to_owned));

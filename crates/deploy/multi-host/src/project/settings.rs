@@ -46,7 +46,7 @@ const HOSTS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub struct Settings {
-    /// Destinations of `ssh`, each with its services.
+    /// The SSH destination of each host, with the services listed for it.
     pub hosts: Vec<(String, Vec<String>)>,
     pub labels: Vec<Label>,
     pub name: Option<String>,
@@ -107,7 +107,7 @@ impl Settings {
                 "exclude" => self.exclude = self.read_paths(&key, value),
                 "environment" => self.read_environment(value),
                 "profiles" => self.profiles = self.read_names(&[&key], value),
-                // As in a Compose file, these hold anchors.
+                // As in a Compose file, `x-` keys are ignored, so that they can hold YAML anchors.
                 _ if key.starts_with("x-") => {}
                 _ => self
                     .errors
@@ -264,7 +264,7 @@ impl Settings {
         paths
     }
 
-    /// The errors for the names that the Compose file lacks.
+    /// Returns an error for each service in `sidecar.yaml` that is not among the `known` services.
     pub fn unknown_service_errors(&self, known: &[&str]) -> Vec<Problem> {
         let mut errors = Vec::new();
         for (host, services) in &self.hosts {

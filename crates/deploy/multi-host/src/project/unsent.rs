@@ -82,7 +82,7 @@ impl Checkout {
         let Ok(real) = source.path.canonicalize() else {
             return Vec::new();
         };
-        // Behind a link, files are sent under their real names.
+        // Files behind a symlink are uploaded under their resolved paths.
         let name = |file: &Path| relative_path(&self.root, file).unwrap_or_default();
         let is_wanted = |file: &Path| {
             let is_tooling = is_hidden(file) && self.root.starts_with(&real);

@@ -169,8 +169,8 @@ fn compare_versions(
     run.compare_with_past_deploys()
 }
 
-/// Checks again after a join: only now do the new members know the services and data of the
-/// cluster.
+/// Repeats the preflight checks after a join: only now do the new members know the services and
+/// data of the cluster.
 pub(super) fn recheck_after_join(
     hosts: &mut Hosts,
     project: &str,

@@ -166,7 +166,7 @@ pub fn run(
         finish(hosts, options)?;
     }
     if !failing.is_empty() {
-        // Give the other services their full timeout, so that the summary can report on them.
+        // Give the other services their full timeout, so that the final summary can report on them.
         verify::wait_until_stable(hosts, VerificationScope::Placed, options)?;
     }
     let outcome = deferred.map_or_else(

@@ -33,7 +33,7 @@ pub(super) fn record_desired_state(
     ask_supporting_hosts(hosts, &request, |_, ()| {})
 }
 
-/// Waits until the services in a scope work.
+/// Waits until the services in `scope` run as they should on all hosts.
 pub(super) fn wait_until_stable(
     hosts: &mut Hosts,
     scope: VerificationScope<'_>,
@@ -97,13 +97,13 @@ fn show_log(hosts: &mut Hosts, container: &FailedContainer<'_>) {
     }
 }
 
-/// Asks all hosts for a new comparison.
+/// Has each host compare its services with the desired state, and returns their statuses.
 pub(super) fn fetch_statuses(hosts: &mut Hosts) -> Result<Vec<ServiceStatus>, Error> {
     refresh_statuses(hosts)?;
     Ok(last_statuses(&hosts.facts))
 }
 
-/// The results of the last comparison.
+/// Returns the service statuses that the hosts last reported.
 pub(super) fn last_statuses(hosts: &[Host]) -> Vec<ServiceStatus> {
     hosts
         .iter()

@@ -43,15 +43,16 @@ use crate::{
 pub struct ChildRequest {
     pub request: StageRequest,
     pub answers: OutputCache,
-    /// See [`SessionOptions::has_terminal`].
+    /// Whether the user has a terminal; see [`SessionOptions::has_terminal`].
     pub has_terminal: bool,
 }
 
 pub(super) struct Deployment {
-    /// The child process of the preflight check, which continues with the build.
+    /// The child process that ran the preflight checks. It stays alive to build the images.
     check: Option<Child>,
     pub(super) upload: Upload,
-    /// The release in the scratch directory.
+    /// The path of the project directory's preview, with the uploaded files, in the scratch
+    /// directory.
     view: PathBuf,
     /// The login user's home directory.
     pub(super) home: PathBuf,
@@ -59,7 +60,8 @@ pub(super) struct Deployment {
     services: Vec<Service>,
     is_override_outdated: bool,
     pub(super) answers: OutputCache,
-    /// See [`Stage::outdated`](compose::options::Stage::outdated).
+    /// The IDs of the containers to replace; see
+    /// [`Stage::outdated`](compose::options::Stage::outdated).
     outdated: Option<BTreeSet<String>>,
     /// The state of the host and the cluster just before the check.
     observation: Option<HostSnapshot>,
@@ -350,7 +352,7 @@ impl Deployment {
         inbox: &Inbox,
     ) -> Result<(), Error> {
         self.begin_for_legacy_client(machine, request).await;
-        // The override file has to fit the new files.
+        // Run a last stage, so that the override file is regenerated from the new files.
         if self.upload.needs_install() || self.is_override_outdated {
             let mut last = request.clone();
             last.stage.kind = StageKind::Remove;

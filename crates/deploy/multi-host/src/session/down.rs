@@ -31,7 +31,7 @@ use crate::{
 
 pub(super) struct HostTeardown {
     pub(super) removal: Removal,
-    /// `None` if the deployed files are gone or unreadable.
+    /// The deployed project's files; `None` if they are gone or unreadable.
     source: Option<ProjectSource>,
     removes_volumes: bool,
 }

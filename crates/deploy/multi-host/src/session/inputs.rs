@@ -59,7 +59,7 @@ impl<'a> MountInspector<'a> {
         })
     }
 
-    /// When a container first got a mount of the project directory.
+    /// Returns the time at which a container first mounted this path of the project.
     pub(super) fn in_use_since(&self, mount: &files::ProjectMount) -> Option<SystemTime> {
         let source = MountSource::Path(resolve_symlinks(&self.installed.root.join(&mount.path)));
         let records = self
@@ -247,7 +247,7 @@ impl<'a> MountInspector<'a> {
             }
         }
         if own.is_empty() {
-            // A socket belongs to its host.
+            // A special file, such as a socket, is specific to its host and is not compared.
             return if real.is_dir() || real.is_file() || !real.exists() {
                 HostFiles::None
             } else {

@@ -35,8 +35,8 @@ pub(super) struct LogFollowers {
     containers: Vec<Container>,
     /// The state of each container's log, by container ID.
     logs: BTreeMap<String, LogState>,
-    /// The containers that have started since their `docker logs` did, which exits with the run
-    /// that it attached to.
+    /// The IDs of the containers that have started or restarted, and need a new `docker logs`. That
+    /// command exits when the container stops.
     restarted: BTreeSet<String>,
 }
 
@@ -54,7 +54,7 @@ struct Follower {
     printing: Option<JoinHandle<Option<Timestamp>>>,
 }
 
-/// Turns the lines of `docker logs --timestamps` into those of `docker compose logs`. Pure.
+/// Turns the lines of `docker logs --timestamps` into those of `docker compose logs`.
 struct LogLineFormatter {
     prefix: String,
     shows_times: bool,

@@ -28,7 +28,8 @@ use problem::{Error, Problem, shell_quote};
 use super::{containers, report};
 use crate::messages::{DataMount, Teardown};
 
-/// HTTP status 409 Conflict.
+/// The HTTP status with which Docker rejects the removal of a container that it is already
+/// removing.
 const HTTP_CONFLICT: u16 = 409;
 
 /// What the user wants done with the project's volumes.
@@ -40,7 +41,7 @@ pub(super) enum VolumePolicy<'a> {
     Delete(&'a [VolumeDeclarations]),
 }
 
-/// A planned removal.
+/// The planned removal of a project's containers, networks and volumes.
 #[derive(Debug)]
 pub(super) struct Removal {
     docker: DockerClient,
@@ -48,7 +49,7 @@ pub(super) struct Removal {
     /// The deployed project; empty if its Compose file is unreadable.
     project: Project,
     containers: Vec<LocalContainer>,
-    /// The names of the containers that are only stopped.
+    /// The names of the containers that are stopped but not removed.
     kept: BTreeSet<String>,
     /// The names of the containers whose data needs no protection.
     disposable: BTreeSet<String>,

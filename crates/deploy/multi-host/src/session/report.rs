@@ -1,4 +1,4 @@
-//! A plan and its steps, as the host reports them to the laptop. Pure.
+//! Converts a host's plan and steps into the messages that it sends to the laptop. Does no I/O.
 
 use compose::{
     data::{hazards, local::current_mount_records},
@@ -63,7 +63,7 @@ fn service_report(plan: &Plan<'_>, name: &str, data: DataState) -> Service {
     }
 }
 
-/// A service with only its name and the services that it needs.
+/// Returns a report entry in which only the service's name, `depends_on` and `calls` are set.
 pub(super) fn service_with_dependencies(project: &Project, name: &str) -> Service {
     let service = &project.services[name];
     Service {

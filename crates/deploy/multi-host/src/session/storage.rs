@@ -54,7 +54,7 @@ pub(super) fn measure_disk_usage(path: &Path) -> io::Result<DiskUsage> {
         ..DiskUsage::default()
     };
     if path.try_exists().map_err(with_path(path))? {
-        // A move replaces every file, so none is exempt here.
+        // Count every file, even placeholders such as `.gitkeep`, since a move replaces them all.
         for entry in walk(path, |_| true) {
             let (_, metadata) = entry?;
             if !metadata.is_dir() {

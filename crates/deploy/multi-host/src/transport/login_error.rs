@@ -1,8 +1,8 @@
-//! The cause and fix of a failed SSH login. Pure.
+//! Explains a failed SSH login, and suggests a fix. Does no I/O.
 //!
 //! OpenSSH exits with 255 for all its errors, so only its messages, which are never translated,
-//! tell them apart. `--skip` leaves a host on its old version, and is suggested only for a host
-//! that may be down.
+//! tell them apart. The `ssh` messages for a host that may be down. The fix for these suggests
+//! `--skip`, which is otherwise avoided because it leaves a host on its old version.
 
 use problem::{Problem, shell_quote};
 
@@ -96,7 +96,8 @@ fn has_port(destination: &str) -> bool {
     })
 }
 
-/// Returns the name in `known_hosts`, which `~/.ssh/config` may have changed.
+/// Extracts the `known_hosts` name from the error about a changed host key. With `~/.ssh/config`,
+/// that name may differ from the destination.
 fn host_with_changed_key(stderr: &str) -> Option<&str> {
     let (start, _) = stderr.split_once(" has changed and you have requested strict checking")?;
     start.rsplit(' ').next()

@@ -29,7 +29,7 @@ use crate::messages::{ProtocolRevision, SessionOptions};
 
 const SHELL_PATH: &str = "/bin/sh";
 
-/// Maximum number of lines that a login may print.
+/// Maximum number of lines that the login shell may print before the session's hello line.
 const LOGIN_LINES_MAX: usize = 1000;
 /// How long to wait for a host's last output. A `ControlPersist` or a `ProxyCommand` may keep the
 /// pipe open.
@@ -53,7 +53,7 @@ struct Ssh {
     printing: JoinHandle<()>,
 }
 
-/// The command that opens a session.
+/// Returns the `ssh` command that starts `sidecar session` on a host.
 pub fn session_command(destination: &str, flags: &[&str], opening: &SessionOptions) -> Command {
     configured_command(&SshConfig::read(destination), flags, opening)
 }
