@@ -16,7 +16,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct Invocation {
     pub services: ServiceSelection,
-    /// The values of `--http`.
+    /// The services named with `--http`, which get the proxy mode `http`.
     pub http: Vec<String>,
     pub files: Vec<PathBuf>,
     pub project_name: Option<String>,

@@ -204,7 +204,8 @@ pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNo
     }
 }
 
-/// The effects of the labels and variables that begin to apply on this host.
+/// Returns notes on the settings that first apply on this host in this run: `SidecarIngress`,
+/// `SidecarDirect`, and variables that name a trusted proxy.
 fn notes_on_new_settings(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     for name in &plan.local {

@@ -1,11 +1,12 @@
 //! The options of `sidecar compose`, `deploy` and `up`, and the stages into which `up` divides a
-//! deploy. Pure.
+//! deploy.
 
 use std::{collections::BTreeSet, num::NonZeroUsize, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// The command-line flags of the same names. `sidecar up` passes them to every host.
+/// The options of a deploy. Each field is the command-line flag of the same name. `sidecar up`
+/// passes them to every host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeployOptions {
     pub dry_run: bool,
@@ -51,11 +52,11 @@ pub struct Stage {
     /// Whether the host should mention `--move-data` in its suggested fixes. A laptop with version
     /// 0.7.0 rewords them itself.
     pub has_move_flag: bool,
-    /// Set on the host: whether its agent has recorded the deploy's desired state.
+    /// Whether the host's agent has recorded the deploy's desired state. The host fills this in.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_tracked: bool,
-    /// Set on the host: the IDs of the containers that the preflight checks found outdated. `None`
-    /// after a failed stage, whose rollback may have brought back others.
+    /// The IDs of the containers that the preflight checks found outdated. The host fills this in.
+    /// `None` after a failed stage, whose rollback may have brought back others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outdated: Option<BTreeSet<String>>,
 }
@@ -66,7 +67,7 @@ pub enum StageKind {
     Start,
     /// Waits for the health of started containers.
     Check,
-    /// All steps, with a rollback on failure. Jobs run in this stage.
+    /// Runs all steps for the stage's services, with a rollback on failure. Jobs run in this stage.
     #[default]
     Release,
     /// Removes the services that left the host, and replaces the containers whose links change as a

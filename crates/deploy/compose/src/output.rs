@@ -49,7 +49,7 @@ impl StepStatus {
     }
 }
 
-/// A line about a step of some services.
+/// A parsed progress line, which reports one step of one or more services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StepLine<'a> {
     pub sign: StepStatus,

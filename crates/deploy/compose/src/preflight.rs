@@ -1,5 +1,5 @@
 //! The preflight checks of one host: whether a plan keeps the [data rule](crate::rules::data), and
-//! can work in this cluster. Pure.
+//! can work in this cluster. Does no I/O.
 //!
 //! A check that the user has overridden does not stop later runs.
 

@@ -121,8 +121,8 @@ impl ProjectSource {
         };
         let name = flagged_name.or_else(|| Some(&*of_up.project).filter(|name| !name.is_empty()));
         let mut environment = of_up.environment.clone();
-        // For a user on the host, shell variables override the stored ones. The SSH session of
-        // `sidecar up` does not.
+        // For a user on the host, shell variables override the stored ones. The variables of the
+        // SSH session of `sidecar up` do not.
         if invocation.stage().is_none() {
             environment.0.retain(|name, _| env::var_os(name).is_none());
         }
@@ -203,7 +203,7 @@ impl ProjectSource {
 }
 
 impl PlanInputs {
-    /// Queries Docker and the agent.
+    /// Collects the inputs of a plan from Compose, Docker and the agent.
     pub async fn gather(
         mut source: ProjectSource,
         invocation: &Invocation,

@@ -31,7 +31,7 @@ pub struct ComposeFiles {
     pub directory: PathBuf,
     /// The file with the project's variables, if it exists.
     pub variables: Option<PathBuf>,
-    /// As given with `--env-file`.
+    /// The env files that the user passed with `--env-file`.
     env_files: Vec<PathBuf>,
     has_forwarded_variables: bool,
 }
@@ -41,7 +41,7 @@ pub struct ComposeFiles {
 pub enum FileSelection {
     DefaultNames,
     Flags,
-    /// `COMPOSE_FILE`, with all its files.
+    /// The `COMPOSE_FILE` variable selects the files. Holds all paths that it lists.
     Variable(Vec<PathBuf>),
 }
 

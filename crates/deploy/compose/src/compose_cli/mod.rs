@@ -34,7 +34,7 @@ use crate::{errors::command_error, files::Environment, project::Project};
 
 /// First version of Compose that knows `!override`.
 const COMPOSE_VERSION_MIN: [u32; 3] = [2, 24, 4];
-/// First version that leaves `depends_on` out of the hash of a service.
+/// First version of Compose that leaves `depends_on` out of a service's config hash.
 const FIRST_VERSION_WITHOUT_DEPENDENCY_HASH: [u32; 3] = [2, 29, 3];
 
 /// Runs the Compose CLI with the flags that the user passed to sidecar.
@@ -82,7 +82,7 @@ impl Compose {
             let numbers = version
                 .split(|char: char| !char.is_ascii_digit())
                 .filter_map(|part| part.parse::<u32>().ok());
-            // Some distributions report `dev`.
+            // A version without numbers counts as recent, since some distributions report `dev`.
             let is_before =
                 |other: [u32; 3]| numbers.clone().next().is_some() && numbers.clone().lt(other);
             if is_before(COMPOSE_VERSION_MIN) {

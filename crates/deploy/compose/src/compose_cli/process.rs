@@ -1,4 +1,4 @@
-//! Child processes, and the reasons for their failures.
+//! Runs child processes, and turns their failures into error messages.
 
 use std::{
     io,
@@ -57,7 +57,7 @@ pub(crate) async fn run_with_stderr(line: &CommandLine, input: &[u8]) -> Result<
 /// containers' own timeouts.
 pub(crate) async fn run_without_timeout(line: &CommandLine) -> Result<(), String> {
     let mut command = line.to_command();
-    // Ctrl-C in a terminal does not reach another process group.
+    // Use a separate process group, so that Ctrl-C in a terminal does not reach the command.
     command.process_group(0);
     let outcome = command.stdin(Stdio::null()).output().await;
     check_exit_status(&command, outcome).map(drop)

@@ -20,7 +20,7 @@ pub(crate) const UNSET_WARNING_SUFFIX: &str = " variable is not set";
 /// each other.
 #[derive(Debug, Default)]
 pub struct Variables {
-    /// As given with `--env-file`.
+    /// The env files that the user passed with `--env-file`.
     pub(crate) env_files: Vec<PathBuf>,
     pub(crate) forwarded: Environment,
     /// The output of `config --environment`; `None` if Compose was not asked, or lacks this flag.

@@ -50,8 +50,8 @@ pub(crate) fn hazard_to_check(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -
     check
 }
 
-/// Suggests marking the service's data as disposable, for checks that caches often fail. That
-/// disables all data checks, so other errors do not suggest it.
+/// Returns the hint to mark the service's data as disposable. That setting disables all data
+/// checks, so only errors that a mere cache often causes include the hint.
 fn cache_hint(plan: &Plan<'_>, name: &str) -> String {
     let setting = plan.fix_wording().how_to_mark_disposable(name);
     format!("; if {name} only keeps a cache, {setting}")
@@ -80,7 +80,8 @@ fn how_to_move(
     }
 }
 
-/// Completes a sentence about the volume or bind mount that should have the data.
+/// Describes the defect as a predicate, such as "is empty or missing", whose subject is the volume
+/// or bind mount.
 fn describe_defect(gap: CopyDefect) -> &'static str {
     match gap {
         CopyDefect::Empty => "is empty or missing",

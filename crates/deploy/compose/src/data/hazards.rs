@@ -41,7 +41,8 @@ pub(crate) enum CopyDefect {
     Empty,
     /// The original container is still running and may write more data.
     Running,
-    /// A container has run on the mount source, so its files may be other data.
+    /// A container has already used the mount source, so its files may not be a copy of the
+    /// original.
     Used,
     /// The original container ran after the data was copied.
     Older,
@@ -78,7 +79,7 @@ pub(crate) enum Hazard<'a> {
     LostHome(&'a ServiceMount),
 }
 
-/// The container that has written the data.
+/// The run state of the container that wrote the original data.
 #[derive(Debug, Clone, Copy)]
 struct OriginalContainer {
     is_running: bool,
@@ -113,7 +114,7 @@ pub fn data_state(plan: &Plan<'_>, name: &str) -> DataState {
     if plan.unfinished_copies.contains(&name) && service.is_stateful() {
         DataState::Declared
     } else if !may_have_data(plan, name) || service.is_hidden() {
-        // A hidden service only has clients on its own host.
+        // A hidden service (one that is not announced to the cluster) has only local clients.
         DataState::None
     } else if has_handed_over(plan, name, container) {
         DataState::HandedOver
@@ -420,8 +421,9 @@ fn second_writer_hazard<'a>(
     Some(Hazard::SecondWriter { container, record })
 }
 
-/// Returns the empty mount if this host is the service's home but unexpectedly has no data. After
-/// `down -v` the service is still in the placement, so an empty start is expected.
+/// Returns the empty mount if this host is the service's home (its recorded data holder) but
+/// unexpectedly has no data. After `down -v` the service is still in the placement, so an empty
+/// start is expected.
 fn empty_mount_on_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
     let has_callers = plan.service_names().any(|other| plan.runs_elsewhere(other));
     let is_unexpected =

@@ -56,8 +56,8 @@ pub(crate) fn has_working_copy(plan: &Plan<'_>, name: &str) -> bool {
 }
 
 /// Records *forced copies*: stateful services that the user forced to run here while another host
-/// also runs them. Traffic is balanced over both hosts. The mark is cleared when this host becomes
-/// the service's home, or this copy would still get traffic after the data moves elsewhere.
+/// also runs them. Traffic is balanced over both hosts. A service stops being a forced copy when
+/// this host becomes its home. Otherwise it would still get traffic after a later move of the data.
 pub fn record_forced_copies(plan: &mut Plan<'_>) {
     let is_copy = |name: &&str| match plan.data_home(name) {
         Some(home) if home.host == plan.cluster.hostname => false,

@@ -132,7 +132,7 @@ pub(super) fn was_source_used(plan: &Plan<'_>, source: &MountSource) -> bool {
         || (plan.project.scan.contents_of(Some(source)).shows_use && !is_prepared)
 }
 
-/// Whether a local service gets another mount source for data that it has.
+/// Whether the deploy switches a local service's existing data to a different volume or directory.
 pub fn changes_data_source(plan: &Plan<'_>, name: &str) -> bool {
     plan.local.contains(name)
         && current_mount_records(plan, name).iter().any(|record| {

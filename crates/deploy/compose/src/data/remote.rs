@@ -18,7 +18,8 @@ pub(crate) struct RemoteData {
     pub(super) service: DataService,
 }
 
-/// Returns `None` if the data of a local service is on this host, or nowhere.
+/// Finds a local service's data on other hosts. Returns `None` if the data is on this host, or
+/// there is none.
 pub(crate) fn remote_data(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
     // Clients of forced copies and hidden services use this host's data, whatever other hosts have.
     if plan.previous.copies.contains(name) || plan.project.services[name].is_hidden() {

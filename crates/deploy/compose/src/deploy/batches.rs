@@ -159,7 +159,7 @@ fn failover_services<'a>(
     {
         return Vec::new();
     }
-    // The ports of a container in the host's network cannot be seen.
+    // Count a service in the host's network as a server, since its ports cannot be seen.
     let is_server = |name: &str| {
         release.is_local(name)
             && !release.is_job(name)
@@ -232,7 +232,7 @@ fn pending_work<'a>(open: &'a StepsByService<'_>) -> Vec<PendingWork<'a>> {
     work.collect()
 }
 
-/// The services whose steps come next.
+/// Returns the services whose steps can run next.
 fn next_services<'a>(
     release: &Release<'a>,
     changes: &Changes,

@@ -64,7 +64,7 @@ pub(crate) struct SharedNetwork {
     /// The IDs of the forwarder containers from earlier deploys. Each forwards a temporary IP
     /// address to the service.
     pub(crate) forwarders: Vec<String>,
-    /// The addresses of these forwarders, and of the temporary containers of this deploy.
+    /// The IP addresses of the `forwarders`, and of the temporary containers of this deploy.
     pub(crate) temporary_addresses: BTreeSet<IpAddr>,
     /// The number of forwarders that the service may have. Each takes an address that a container
     /// may need.

@@ -22,19 +22,20 @@ use crate::{
 
 /// Docker operations on the containers of one project on this host.
 pub trait Engine {
-    /// A container that only reserves IP addresses. It exits with this command at the latest.
+    /// A container that only reserves IP addresses. It exits when the deploy command does, at the
+    /// latest.
     type Placeholder;
 
     /// The containers of a service, running or not.
     async fn containers(&self, service: &str) -> Result<Vec<LocalContainer>, Error>;
-    /// The present state of a container.
+    /// Returns the current state of a container.
     async fn inspect(&self, id: &str) -> Result<LocalContainer, Error>;
     /// The listening TCP sockets of a service's container; `None` if they cannot be seen.
     fn listening_sockets(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>>;
     async fn last_run(&self, id: &str) -> LastRun;
     /// Returns the last lines of a container's log, or none if its log driver keeps no log.
     async fn last_log_lines(&self, id: &str) -> Vec<String>;
-    /// Runs `up` for these services alone.
+    /// Runs `docker compose up` for these services, without their dependencies.
     async fn up(&self, services: &[&str], existing: RecreatePolicy) -> Result<(), Error>;
     async fn start(&self, id: &str) -> Result<(), Error>;
     /// Stops a container as Compose does: after the hooks of its service, and with its own grace
@@ -154,7 +155,7 @@ pub trait Progress {
 
     /// Shows what the current action is waiting for.
     fn detail(&self, task: usize, detail: &str);
-    /// Ends the action, if there is one.
+    /// Ends the task's current action, if it has one.
     fn end(&self, task: usize, ending: ActionOutcome<'_>);
     /// Prints a warning that the user may need to act on.
     fn warn(&self, text: &str);

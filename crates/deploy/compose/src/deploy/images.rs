@@ -274,8 +274,8 @@ pub fn services_to_build<'a>(release: &Release<'a>, options: &DeployOptions) -> 
     )
 }
 
-/// The services whose images are pulled. Call it after the build, which may make the images of
-/// other services.
+/// The services whose images are pulled. Call this after the build, because a build may also create
+/// the image that another service uses.
 pub async fn services_to_pull<'a>(
     engine: &DockerEngine,
     release: &Release<'a>,
@@ -327,8 +327,8 @@ async fn stored_record(engine: &DockerEngine) -> Result<ReleaseRecord, Error> {
     ))
 }
 
-/// Removes superseded images, and forgets the tags that have gone. An image that a container still
-/// uses is tried again after the next build.
+/// Removes superseded images, and drops the records of overwritten tags that no longer point to the
+/// built image. An image that a container still uses is tried again after the next build.
 async fn remove_superseded_images(engine: &DockerEngine, record: &mut ReleaseRecord) {
     let docker = &engine.docker;
     for (tag, id) in std::mem::take(&mut record.overwritten_tags) {

@@ -28,7 +28,7 @@ pub(super) fn measure_memory(containers: &[LocalContainer]) -> MemoryUsage {
     memory
 }
 
-/// Reads a line such as `VmRSS:  812 kB`; 0 without one.
+/// Returns the number from a line such as `VmRSS: 812 kB`, or 0 if there is no such line.
 fn parse_kib_field(text: &str, title: &str) -> u64 {
     let rest = text.lines().find_map(|line| line.strip_prefix(title));
     rest.and_then(|rest| rest.split_whitespace().next()?.parse().ok())

@@ -14,7 +14,7 @@ const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 pub(crate) type Ports = BTreeSet<u16>;
 
-/// The ports of one release of a service.
+/// The TCP ports that one release of a service declared, listened on and received calls at.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct PortUse {
@@ -135,7 +135,7 @@ pub(crate) fn reachable_ports(listeners: &[SocketAddr]) -> Ports {
     reachable.map(SocketAddr::port).collect()
 }
 
-/// Completes a sentence about a container with these open ports.
+/// Describes the open ports as a predicate, such as "listens on port 80".
 pub(crate) fn describe_listening(open: &Ports) -> String {
     if open.is_empty() {
         return "does not listen on any port".to_owned();

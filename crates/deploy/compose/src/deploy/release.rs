@@ -1,4 +1,4 @@
-//! A release as this host sees it, and the kinds of steps that lead to it. Pure.
+//! A release as this host sees it, and the kinds of steps that lead to it. Does no I/O.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
 #[derive(Debug, Clone, Copy)]
 pub struct Release<'a> {
     pub plan: &'a Plan<'a>,
-    /// The project with the override file.
+    /// The project as Compose reads it with sidecar's override file applied.
     pub project: &'a Project,
 }
 
@@ -110,7 +110,7 @@ pub(super) fn format_container_names(containers: &[LocalContainer]) -> String {
 }
 
 impl<'a> Release<'a> {
-    /// The services that `up` acts on, including those for which it leaves no container.
+    /// The services that `docker compose up` acts on, including those that are scaled to zero.
     pub fn services(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         let (plan, all) = (self.plan, self.project.services.iter());
         let is_switched_on = move |name: &str| {

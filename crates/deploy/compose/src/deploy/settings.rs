@@ -1,4 +1,4 @@
-//! The settings of a service that matter for its replacement. Pure.
+//! The settings of a service that matter for its replacement. Does no I/O.
 
 use std::time::Duration;
 

@@ -133,7 +133,8 @@ impl Snapshot {
         }
     }
 
-    /// See [`Engine::restore_snapshot`](super::effects::Engine::restore_snapshot).
+    /// Recreates the container from this snapshot, and returns its ID. For `returned`, see
+    /// [`Engine::restore_snapshot`](super::effects::Engine::restore_snapshot).
     pub(super) async fn create_container(
         &self,
         docker: &DockerClient,

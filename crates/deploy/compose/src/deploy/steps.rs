@@ -1,8 +1,8 @@
 //! Plans the steps that bring this host's containers to a release. Does no I/O.
 //!
-//! If no service changes, a successful job runs again only if it has bind mounts, or if some data
-//! moved to a new home. A container that exits on its own and is not a job is started again in each
-//! run, as with `up`.
+//! If no service changes, a successful job runs again only if it has bind mounts, or if some
+//! service's data has moved to another host. A container that exits on its own and is not a job is
+//! started again in each run, as with `up`.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,8 @@ use crate::{
 };
 
 impl<'a> Release<'a> {
-    /// Decides the steps. Adds the containers to `changes` that have to restart with a dependency.
+    /// Plans this host's steps. Also marks as outdated, in `changes`, the containers that must
+    /// restart with a dependency.
     pub fn plan_steps(&self, changes: &mut Changes) -> Vec<Step<'a>> {
         self.mark_dependents_outdated(changes);
         let mut actions = BTreeMap::new();
@@ -224,7 +225,7 @@ impl<'a> Release<'a> {
             _ if self.is_stateful(name) && self.has_anonymous_volume(name) => "it is stateful",
             (UpdateOrder::StopFirst, _) => "its update_config has `order: stop-first`",
             (UpdateOrder::Unstated, _) if service.is_stateful() => "it is stateful",
-            // Also with `SidecarData=false`, two servers must not write to one mount source.
+            // Even with `SidecarData=false`, two servers must not write to one mount source.
             (UpdateOrder::Unstated, _) if self.plan.persistence(name) != Persistence::Stateless => {
                 "it has a writable mount"
             }

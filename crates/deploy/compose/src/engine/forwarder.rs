@@ -57,7 +57,7 @@ impl Forwarder<'_> {
             .create_container(&format!("sidecar-forwarder-{address}"), settings)
             .await?;
         if let Err(error) = docker.start(&id).await {
-            // Docker usually removes it by itself.
+            // Ignore errors: with `AutoRemove`, Docker has usually removed the container already.
             let _ = docker.remove(&id).await;
             return Err(error);
         }

@@ -23,7 +23,7 @@ use crate::{
     project::{LocalContainer, MountSource, Project, SavedContainer},
 };
 
-/// The volumes with placements for one project.
+/// Reads and writes one project's stored placement, which is kept in the labels of a volume.
 #[derive(Debug)]
 pub struct PlacementStore {
     docker: DockerClient,
@@ -229,9 +229,9 @@ pub(crate) fn data_services(placement: &Placement) -> Vec<DataService> {
 
 /// Returns the placement of the previous run. Does no I/O.
 ///
-/// The one stored in Docker is preferred, since the file may come from an earlier release directory
-/// or another host. Version 0.4.0 writes only the file. If the file is gone, the containers may
-/// still show the placement.
+/// The placement stored in Docker is preferred, since the one in the override file may come from an
+/// earlier release directory or another host. Version 0.4.0 writes only the file. If the file is
+/// gone, the containers may still show the placement.
 pub fn last_placement(
     in_file: Option<Placement>,
     stored: Option<Placement>,

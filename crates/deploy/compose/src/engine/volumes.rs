@@ -1,4 +1,4 @@
-//! The scan of the volumes and directories of a project on this host.
+//! Scans a project's volumes and bind-mounted directories on this host for data.
 
 use std::{
     collections::BTreeSet,
@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// Path of a volume in the container through which it is read.
+/// The path at which a temporary container mounts the volume that is being scanned.
 const SCAN_MOUNT_PATH: &str = "/volume";
 
 /// Fills in `project.scan`. Returns a warning for each unreadable volume, which is assumed to have

@@ -36,7 +36,8 @@ const UPLOAD_RECORD_FILE: StateFile = StateFile {
 };
 /// Subdirectory with the file contents of unfinished changes, named by blob ID.
 const CONTENTS_DIRECTORY: &str = "contents";
-/// Subdirectory with backups of the host's files that `include` replaced.
+/// Subdirectory with backups of host files that were overwritten by files listed under `include` in
+/// `sidecar.yaml`.
 pub(super) const BACKUPS_DIRECTORY: &str = "replaced";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -26,7 +26,7 @@ const REPOSITORY_VARIABLES: [&str; 5] = [
     "GIT_OBJECT_DIRECTORY",
     "GIT_WORK_TREE",
 ];
-/// The group `nogroup`.
+/// The ID of the group `nogroup`.
 const NOGROUP_GID: u32 = 65_534;
 
 fn git_command(directory: &Path) -> Command {

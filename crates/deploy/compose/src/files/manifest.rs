@@ -19,7 +19,7 @@ pub struct Manifest {
     /// Whether the user set the project name, as opposed to it coming from the directory.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_explicit_name: bool,
-    /// The values of `-f` and `--env-file`.
+    /// The Compose files (`-f`). `env_files` has the values of `--env-file`.
     pub files: Vec<String>,
     pub env_files: Vec<String>,
     pub labels: Vec<Label>,
@@ -64,7 +64,8 @@ pub struct ManifestEntry {
     pub is_declared: bool,
     /// Whether Compose itself reads the file.
     pub is_setting: bool,
-    /// For an env file or secret that Git does not track: the checkout from which it came.
+    /// The checkout that uploaded the file. Set only for an env file or secret that Git does not
+    /// track.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sender: Option<String>,
 }
@@ -73,7 +74,7 @@ pub struct ManifestEntry {
 #[derive(Debug)]
 pub(super) struct LinkedEntry {
     pub(super) offered: ManifestEntry,
-    /// `None` if the link leaves the project.
+    /// The file's path with the symlink resolved; `None` if the link leads outside the project.
     pub(super) real_path: Option<String>,
 }
 

@@ -4,14 +4,14 @@ use std::{path::Path, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-/// A bind mount, a secret or a config.
+/// A bind mount, secret or config whose source is inside the project directory.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProjectMount {
     pub service: String,
     /// The path relative to the project directory; empty for that directory itself.
     pub path: String,
-    /// Whether the service may store data in it.
+    /// Whether the service may store data in the mount.
     pub is_writable: bool,
     /// Whether the path exists neither on the host nor in the release.
     pub is_missing: bool,

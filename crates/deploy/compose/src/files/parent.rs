@@ -1,4 +1,4 @@
-//! Whether the parent of a running project's directory is the root of its repository.
+//! Checks whether an upload may write to the parent of the directory in which a project runs.
 //!
 //! With `files: [api/compose.yaml]` and containers from `/srv/api`, the repository would be written
 //! into `/srv`. That may be a clone of it, or just the directory that holds all projects of the

@@ -27,7 +27,7 @@ pub(super) struct FileFacts<'a> {
     pub(super) database_use: DatabaseUse,
     /// Whether any container can write to the file, even through a mount of source code.
     pub(super) is_mounted_read_write: bool,
-    /// A service that mounts this very file without `:ro`.
+    /// A service that mounts exactly this file, rather than its directory, without `:ro`.
     pub(super) file_writer: Option<&'a str>,
     pub(super) writable: Option<WritableMount<'a>>,
 }
@@ -87,7 +87,7 @@ impl From<Problem> for Conflict {
 const PROBLEM_CATEGORY: &str = "files";
 
 impl FileFacts<'_> {
-    /// Decides what to do with the file. If there is a conflict, the verdict applies only once that
+    /// Decides what to do with the file. If there is a conflict, the action applies only once that
     /// is resolved.
     pub(super) fn decide_action(
         &self,

@@ -183,7 +183,7 @@ impl Upload {
             .into_iter()
             .filter(|entry| entry.content.mode != content::SYMLINK_MODE);
         let files = received.map(|entry| (entry, self.scratch.file_path(&entry.path)));
-        // An unchanged link may lead to a changed file.
+        // Recreate every symlink in the view, since an unchanged link may lead to a changed file.
         let links = self
             .entries()
             .filter(|(entry, _)| entry.content.mode == content::SYMLINK_MODE)
@@ -348,7 +348,7 @@ impl Upload {
         conflicts
     }
 
-    /// Names a change that needs root, if the login user cannot use sudo.
+    /// Reports a problem if changing this file needs root, and the login user cannot use sudo.
     fn missing_privilege(&self, case: &FileFacts<'_>) -> Option<Problem> {
         let (path, file) = (case.path, self.directory.root.join(case.path));
         let is_private = case.found.is_some_and(|found| found.mode & 0o004 == 0);
@@ -661,8 +661,8 @@ fn has_relinked_parent(root: &Path, path: &str, last_deploy: Option<SystemTime>)
     parents.any(|parent| parent.is_symlink() && parent.modified().ok() > last_deploy)
 }
 
-/// Updates the manifest for a verdict: drops a withheld file, and keeps the original sender of an
-/// unchanged secret.
+/// Updates the manifest for a file's action: drops a withheld file, and keeps the original sender
+/// of an unchanged secret.
 fn record_verdict(manifest: &mut Manifest, case: &FileFacts<'_>, verdict: &FileAction) {
     let Ok(position) = manifest.entry_index(case.path) else {
         return;

@@ -21,7 +21,7 @@ use crate::{override_file::override_entry::OverrideEntry, plan::Plan};
 pub struct StandInAddresses {
     /// Network and address, by the stand-in's name in the override file.
     given: HashMap<String, Vec<(String, IpAddr)>>,
-    /// A network that has too few free addresses, if any.
+    /// The name of a network that has too few free addresses, if there is one.
     full: Option<String>,
 }
 
@@ -123,7 +123,8 @@ fn stand_ins_in(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
     names
 }
 
-/// The addresses of the network itself, and those of existing containers.
+/// Returns the addresses that are not free: the network, broadcast, gateway and reserved addresses,
+/// and those of existing containers.
 fn used_addresses(
     plan: &Plan<'_>,
     network: &str,

@@ -14,7 +14,8 @@ use crate::{
 /// The `build` key that lists additional contexts.
 const ADDITIONAL_CONTEXTS_KEY: &str = "additional_contexts";
 
-/// Additions to the `build` of a local service or tool; null without any.
+/// Returns the settings to add to the `build` section of a service that runs on this host, or null
+/// if there are none.
 pub(crate) fn build_overrides(plan: &Plan<'_>, name: &str) -> Value {
     match (remote_build(plan, name), &plan.project.services[name].build) {
         (Some(build), _) => with_builder_contexts(plan, build, build.whole.clone()),

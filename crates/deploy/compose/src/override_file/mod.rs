@@ -111,7 +111,7 @@ fn cluster_service_name(project: &Project, name: &str) -> String {
     )
 }
 
-/// Additions to a service that runs here.
+/// Returns the override settings for a service that runs on this host.
 fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let guesses = &plan.placement.guesses[name];

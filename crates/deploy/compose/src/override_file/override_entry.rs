@@ -1,4 +1,4 @@
-//! The settings of one service in the override file. Pure.
+//! The settings of one service in the override file.
 
 use std::net::IpAddr;
 

@@ -61,7 +61,7 @@ pub(crate) fn has_older_image(plan: &Plan<'_>, name: &str) -> bool {
 /// The `stop_grace_period` of a stand-in.
 pub(crate) fn grace_period_of(plan: &Plan<'_>, name: &str) -> Option<Duration> {
     match plan.retained_container(name) {
-        // An older stand-in can only have Docker's default value.
+        // A stand-in with an older image has no `stop_grace_period`, so Docker's default applies.
         Some(_) if has_older_image(plan, name) => None,
         Some(container) => container.stop_timeout,
         None => Some(new_grace_period(plan)),

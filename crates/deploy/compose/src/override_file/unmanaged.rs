@@ -72,7 +72,8 @@ pub fn is_stray(plan: &Plan<'_>, container: &LocalContainer) -> bool {
         && (plan.home_elsewhere(name).is_some() || has_home())
 }
 
-/// Says where the data of a [stray](is_stray) container stays.
+/// Warns that Compose started a second container of a stateful service (see [`is_stray`]), and says
+/// where the data that it wrote stays.
 pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
     let name = &container.service;
     let anonymous = container.anonymous_volume.as_ref();

@@ -86,7 +86,8 @@ impl<'a> Plan<'a> {
             .is_some_and(|container| container.is_stand_in == self.runs_here(name))
     }
 
-    /// The persistence of a service's present container; stateless if none stays on this host.
+    /// Classifies the data of a service's current container. A service that keeps no container on
+    /// this host counts as stateless.
     pub(crate) fn persistence(&self, name: &str) -> Persistence {
         match self.newest_container(name) {
             Some(container) if !container.is_stand_in && self.runs_here(name) => {

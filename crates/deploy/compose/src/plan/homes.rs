@@ -1,4 +1,4 @@
-//! The hosts that have the data of a service, as far as the cluster knows. Pure.
+//! The hosts that have the data of a service, as far as the cluster knows. Does no I/O.
 
 use api_types::{Home, Instance};
 use discovery::docker::{inventory::Inventory, placement::DataService};
@@ -22,14 +22,14 @@ impl<'a> Plan<'a> {
         (service.persistence(may_have_volume) == Persistence::Stateful).then_some(home)
     }
 
-    /// Like [`Plan::data_home`], but only if the home is another host and the service would have
-    /// separate data here.
+    /// Returns a service's recorded home (the host that holds its data) if that is another host.
+    /// Returns `None` for a job or on a guest, since those are not announced to the cluster.
     pub fn home_elsewhere(&self, name: &str) -> Option<&'a Home> {
         let home = self.data_home(name).filter(|_| self.is_announced(name))?;
         (home.host != self.cluster.hostname).then_some(home)
     }
 
-    /// Whether the cluster would learn of an instance on this host.
+    /// Whether the service's containers on this host would be announced to the cluster.
     pub(crate) fn is_announced(&self, name: &str) -> bool {
         !self.cluster.is_guest && !self.project.is_job(name)
     }

@@ -17,12 +17,13 @@ impl Plan<'_> {
         self.can_have_ingress(name) && self.asks_for_ingress(name)
     }
 
-    /// Whether the label would give a service an ingress on this host.
+    /// Whether the label `SidecarIngress` would give a service an ingress on this host.
     pub(crate) fn can_have_ingress(&self, name: &str) -> bool {
         self.publishes_for_cluster(name) && self.ingress_blocker(name).is_none()
     }
 
-    /// Whether this host has the container of an ingress, wanted or not.
+    /// Whether this host has an ingress container for the service, even one that is no longer
+    /// wanted.
     pub fn has_ingress_container(&self, name: &str) -> bool {
         self.newest_container(&self.ingress_name(name))
             .is_some_and(|container| container.is_stand_in)

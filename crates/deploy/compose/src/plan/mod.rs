@@ -44,7 +44,7 @@ const ANNOUNCED_NAMES_BYTES_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub struct ClusterFacts {
     pub hostname: String,
-    /// Whether this host is a guest.
+    /// Whether this host is a guest: it uses the cluster without being a member.
     pub is_guest: bool,
     /// Whether the agent supports job locks.
     pub has_locks: bool,
@@ -63,7 +63,7 @@ pub struct ClusterFacts {
 }
 
 impl ClusterFacts {
-    /// The instances on all hosts, including removed ones.
+    /// Returns a service's instances on all hosts, including removed ones.
     pub(crate) fn instances_of(&self, service: String) -> impl Iterator<Item = &Instance> {
         self.instances.iter().filter(move |one| one.name == service)
     }

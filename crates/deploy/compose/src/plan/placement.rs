@@ -58,7 +58,7 @@ pub struct Placement {
     /// running until they are named once.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_tools: BTreeSet<String>,
-    /// Services that the user has given the mode `http`.
+    /// Services that the user has given the proxy mode `http`.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub http: BTreeSet<String>,
     /// Whether the last containers showed that the user passes the override file in each Compose
@@ -92,11 +92,11 @@ pub struct StandInPlacement {
     pub has_check: bool,
     /// Whether the stand-in starts even if its service's profiles are not enabled.
     pub is_active: bool,
-    /// Host on which its service had data when this host last saw it. The cluster forgets a stopped
-    /// instance.
+    /// The host on which the replaced service was last seen with data. It is stored because the
+    /// cluster forgets a stopped instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_host: Option<String>,
-    /// Ports that the image of its service exposes, if a reverse proxy may look for them.
+    /// Ports that the replaced service's image exposes, if a reverse proxy may look for them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub image_ports: BTreeSet<String>,
 }
@@ -105,10 +105,11 @@ pub struct StandInPlacement {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct InferredSettings {
-    /// See `Project::implied_ports`.
+    /// The ports that the service does not declare but that others use; see
+    /// `Project::implied_ports`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) ports: Vec<String>,
-    /// See `Project::is_worker`.
+    /// Whether the service looks like a worker without a health check; see `Project::is_worker`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_worker: bool,
 }

@@ -88,7 +88,8 @@ impl<'a> Plan<'a> {
             || has_container
     }
 
-    /// The inactive services without ports, on which only other commands depend.
+    /// Returns the one-off commands, such as backups: inactive services without ports, on which
+    /// only other one-off commands depend.
     fn one_off_services(&self) -> BTreeSet<&'a str> {
         let project = self.project;
         let mut commands = BTreeSet::from_iter(project.service_names());
@@ -126,7 +127,8 @@ impl<'a> Plan<'a> {
             && others.any(|other| hosts.iter().any(|host| other.uses_as_address(host)))
     }
 
-    /// The service on whose host a command has to run; `None` if this host has all that it uses.
+    /// Returns the service on whose host a one-off command has to run, or `None` if this host has
+    /// everything that the command uses.
     fn required_remote_service(&self, name: &'a str, commands: &BTreeSet<&str>) -> Option<&'a str> {
         let (project, has_other_volume) = (self.project, self.has_unshared_volume(name));
         let is_missing = |other: &&str| {

@@ -54,7 +54,7 @@ pub struct LocalContainer {
     /// Number of restarts by Docker's restart policy.
     pub restarts: u64,
     pub restart_policy: RestartPolicy,
-    /// The state of its `healthcheck`.
+    /// The state of the container's `healthcheck`.
     pub health: HealthState,
     /// Output of the last `healthcheck` run.
     pub health_output: String,
@@ -244,7 +244,7 @@ impl LocalContainer {
                 .any(|address| other.fixed_addresses.contains(address))
     }
 
-    /// The tag of its image; empty if it has none.
+    /// The tag of the container's image; empty if it has none.
     pub(crate) fn image_tag(&self) -> &str {
         let last_part = self
             .image
@@ -265,7 +265,7 @@ fn format_host_port((port, published): (&str, &str)) -> Option<String> {
     (!["", "0"].contains(&published)).then(|| format!("{published}/{protocol}"))
 }
 
-/// Returns `None` for a mount that holds no data.
+/// Builds the record of a container's data mount. Returns `None` for a mount that holds no data.
 fn mount_record(service: &str, mount: &ContainerMount, since: Timestamp) -> Option<MountRecord> {
     let source = Path::new(&mount.source);
     let source =

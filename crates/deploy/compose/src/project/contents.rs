@@ -119,7 +119,7 @@ pub(crate) fn has_only_logs(root: &Path) -> bool {
             let has_hole = start.iter().all(|byte| *byte == 0);
             return !start.contains(&0) || (has_hole && ends_with_newline(file));
         }
-        // The container's user may be the only one who can read it.
+        // Judge an unreadable file by its name, since only the container's user may have access.
         path.file_name()
             .is_some_and(|name| name.to_string_lossy().contains(".log"))
     };
@@ -156,7 +156,7 @@ pub fn resolve_symlinks(path: &Path) -> PathBuf {
     real.unwrap_or_else(|| path.to_owned())
 }
 
-/// Whether a path is anything but a text file, a socket, or a directory of scripts.
+/// Whether a mount source may hold data. A text file, a socket and a directory of scripts do not.
 pub(super) fn may_hold_data(path: &Path) -> bool {
     match path.metadata() {
         Ok(metadata) if metadata.is_file() => {

@@ -419,7 +419,7 @@ impl Project {
             .is_some_and(|service| !service.runs_forever() && self.ports(name).is_empty())
     }
 
-    /// Whether any service mounts a mount source.
+    /// Whether any service mounts this volume or host path.
     pub(crate) fn is_mounted(&self, source: &MountSource) -> bool {
         let mut mounts = self.services.values().flat_map(|service| &service.volumes);
         mounts.any(|mount| mount.real_source.as_ref() == Some(source))
@@ -491,7 +491,7 @@ impl ComposeService {
         self.build.as_ref()?.context.as_deref()
     }
 
-    /// Whether plain Compose would start it: it has no profile, or an active one.
+    /// Whether plain Compose would start the service: it has no profile, or an active one.
     pub fn is_enabled(&self) -> bool {
         self.profiles.is_empty() || self.is_switched_on
     }
@@ -517,7 +517,7 @@ impl ComposeService {
         }
     }
 
-    /// Number of containers that `up` leaves.
+    /// The number of containers that Compose runs for the service.
     pub fn replicas(&self) -> usize {
         let mut numbers = self.scale.into_iter().chain(self.deploy.replicas);
         numbers
@@ -604,7 +604,8 @@ impl ComposeService {
         required.map(|(name, _)| name.as_str())
     }
 
-    /// The services whose namespaces or volumes it joins, each with the key that says so.
+    /// Returns the services whose namespaces or volumes this service joins, each with the Compose
+    /// key that does so.
     pub fn joined_services(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let modes = [
             ("network_mode", &self.network_mode),
@@ -644,7 +645,7 @@ impl ComposeService {
                 .any(|text| host_of_url(text) == Some(host))
     }
 
-    /// The values of its variables, and the words of its command.
+    /// Returns the values of the service's variables, and the words of its command.
     fn config_strings(&self) -> impl Iterator<Item = &str> {
         let words = self.command.as_array().into_iter().flatten();
         self.environment
@@ -662,7 +663,7 @@ impl ComposeService {
                 ports.push(80);
             }
         }
-        // Pairs such as DB_HOST and DB_PORT.
+        // Also find ports in pairs of variables such as `DB_HOST` and `DB_PORT`.
         for (name, _) in self.environment.iter().filter(|(_, value)| *value == host) {
             let port = self
                 .environment

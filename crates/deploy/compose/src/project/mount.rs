@@ -16,7 +16,7 @@ use crate::project::{
 /// What a mount is for. Every decision about data or sent files starts from this.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum MountRole {
-    /// Part of the host, such as Docker's socket, or else memory or scratch space.
+    /// The mount is part of the host, such as Docker's socket, or is a tmpfs or scratch space.
     #[default]
     System,
     ReadOnly,

@@ -292,7 +292,7 @@ impl Volume {
         self.is_remote() || !self.driver_opts.file_system.is_empty()
     }
 
-    /// Whether all hosts see the same files in it.
+    /// Whether all hosts see the same files in the volume.
     pub(crate) fn is_remote(&self) -> bool {
         !matches!(self.driver.as_deref(), None | Some("local"))
             || ["nfs", "nfs4", "cifs", "ceph", "glusterfs"]

@@ -1,4 +1,5 @@
-//! The mount sources in which the services of this host keep data, and what is known of them. Pure.
+//! The mount sources in which the services of this host keep data, and the results of scanning
+//! them.
 
 use std::{
     fmt,

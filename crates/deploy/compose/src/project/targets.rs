@@ -1,7 +1,7 @@
 //! Formats and parses [links](crate::plan::links) and their targets.
 
-/// Compose interpolates this, so that a project run under another name stays separate even with the
-/// same override file.
+/// The placeholder for the project name in the override file. Compose interpolates it, so that a
+/// project run under another name stays separate even with the same override file.
 pub(crate) const PROJECT_NAME_PLACEHOLDER: &str = "${COMPOSE_PROJECT_NAME}";
 
 /// Returns the hostname and target of a container's link, or `None` for a user-defined link.

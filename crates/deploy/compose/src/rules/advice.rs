@@ -6,7 +6,7 @@
 
 use crate::options::Stage;
 
-/// The command that a fix has to work for.
+/// Selects the wording of suggested fixes, by the command that the user ran.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FixWording {
     /// `sidecar compose` or `sidecar deploy`, typed on the host.

@@ -47,7 +47,7 @@ pub enum CheckCode {
     SecondCopy,
     /// Subjects: the service, and the host with its data.
     EmptyCopy,
-    /// Subjects: the service, and its home.
+    /// Subjects: the service, and its home (the host that holds its current data).
     OutdatedCopy,
     /// Subject: the service.
     AbandonedData,

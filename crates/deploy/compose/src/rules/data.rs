@@ -13,7 +13,7 @@ use super::{advice::FixWording, check::FailedCheck};
 
 const PROBLEM_CATEGORY: &str = "data";
 
-/// What one host knows of the data of a service.
+/// Whether one host has a service's data, and whether clients use it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DataState {
     #[default]

@@ -36,9 +36,10 @@ pub enum VerificationScope<'a> {
     /// Before a host retires the old containers of these services: the new ones on the other hosts
     /// must work.
     Peers(&'a [&'a str]),
-    /// Before services leave their old hosts: all others have to work.
+    /// Before services are removed from their old hosts: all passed or unchanged services must
+    /// work, except those that were already failing.
     Placed,
-    /// Before a deploy reports success.
+    /// Before a deploy reports success: all services in the deploy must work.
     All,
 }
 
@@ -119,7 +120,7 @@ pub struct WaitReason<'a> {
 }
 
 impl<'a> Verification<'a> {
-    /// `timeout` is the value of `--timeout`.
+    /// Starts a verification of the services in `scope`. `timeout` is the value of `--timeout`.
     pub fn new(scope: VerificationScope<'a>, timeout: Option<Duration>) -> Self {
         Self {
             scope,
@@ -178,7 +179,8 @@ impl<'a> Verification<'a> {
     fn is_permanent(&mut self, status: &ServiceStatus, difference: &Difference) -> bool {
         match (&difference.kind, &difference.container) {
             (DifferenceKind::Stopped | DifferenceKind::Outdated, _) => true,
-            // Any other container may be waiting for a dependency, and gets the whole timeout.
+            // A further restart is final only if the container replaces a working one. Any other
+            // container may be waiting for a dependency, and gets the whole timeout.
             (DifferenceKind::Restarting, Some(id)) if status.baseline.replaces_working() => {
                 let earlier = self
                     .restarts

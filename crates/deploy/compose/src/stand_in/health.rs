@@ -31,7 +31,7 @@ const STATE_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// A check that arrives this long after the last reply is late. Docker gives up starting a check
 /// after 30 s.
 const LATE_CHECK_THRESHOLD: Duration = Duration::from_secs(20);
-/// Maximum number of waiting checks. The oldest one fails.
+/// Maximum number of waiting checks. Beyond it, the oldest one is dropped and fails.
 const WAITING_CHECKS_MAX: usize = 16;
 
 /// Waits for the result of one check.
@@ -87,7 +87,7 @@ async fn serve_checks_on(
 /// Decides when to reply to health checks. Does no I/O.
 #[derive(Default)]
 struct ReplySchedule {
-    /// `None` until the service is routed for the first time.
+    /// Whether the service is routable; `None` until it has been for the first time.
     is_routed: Option<bool>,
     /// Number of replies since the last state change or irregular check, and the time of the
     /// latest.

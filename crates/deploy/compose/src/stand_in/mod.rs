@@ -161,7 +161,7 @@ async fn serve(service: &str, words: &[String]) -> io::Result<()> {
 
 struct StandIn<'a> {
     service: &'a str,
-    /// See [`Message::Hello`].
+    /// The other services that share one of this service's hostnames; see [`Message::Hello`].
     partners: Vec<String>,
     sockets: Sockets,
     /// Connection to the latest proxy.
@@ -281,7 +281,7 @@ impl StandIn<'_> {
         Ok(())
     }
 
-    /// Logs a state, unless it is the previous one.
+    /// Logs the stand-in's state, unless it is the same as the last one logged.
     fn log_state_change(&mut self, state: &str) {
         if self.last_line != state {
             print_to_stderr(&format!("stand-in for {}: {state}", self.service));

@@ -44,7 +44,7 @@ pub(super) enum RestartTolerance {
 enum HealthIssue {
     /// The container may still become healthy.
     Pending(String),
-    /// Like `Pending`, but the cause is a required port that is not open yet.
+    /// The container may still become healthy, but does not yet listen on a required port.
     Port(String),
     Final(String),
 }
@@ -177,7 +177,8 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             .is_none()
     }
 
-    /// A failed container, or else one that is not healthy yet.
+    /// Returns the first container that has failed for good, or else one that is not healthy yet,
+    /// with its issue.
     async fn worst_health_issue(
         &self,
         earlier: &[LocalContainer],

@@ -91,8 +91,8 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
         Err(task.report_failure(error).await)
     }
 
-    /// Each replacement succeeds or is rolled back by itself. The first failure is returned, and
-    /// the others are shown.
+    /// Runs the replacements in parallel. Each succeeds or is rolled back independently. The first
+    /// failure is returned, and the others are shown.
     async fn replace_all(&self, replacements: &[Replacement<'_>]) -> Result<(), Error> {
         let replace = async |(number, replacement)| {
             let task = Task::new(self, number);

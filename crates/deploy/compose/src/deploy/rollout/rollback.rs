@@ -35,7 +35,7 @@ pub(super) enum TakeSnapshot {
 #[derive(Clone)]
 struct Predecessor {
     container: LocalContainer,
-    /// Set only if the container has been removed.
+    /// The snapshot from which to recreate the container; set only if it has been removed.
     snapshot: Option<Snapshot>,
 }
 

@@ -276,7 +276,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             ));
             return Err(Error::new(Exit::Unrouted, problem));
         }
-        // Members that cannot confirm, such as Go Sidecars, are no reason to stop.
+        // Continue even if some members cannot confirm routes, as those that run the Go
+        // implementation of Sidecar cannot.
         if matches!(
             waited.outcome,
             WaitOutcome::Confirmed | WaitOutcome::Unconfirmed
@@ -328,7 +329,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             task,
         )
         .await;
-        // If the release fails, the lock expires on its own.
+        // If releasing the lock fails, it expires on its own.
         let _ = self.agent.release_lock(&name).await;
         outcome
     }

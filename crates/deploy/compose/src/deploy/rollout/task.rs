@@ -32,7 +32,7 @@ pub(super) struct Task<'a, E, A> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Ctrl-C interrupts only this phase.
+    /// The new version is being started and checked. Ctrl-C interrupts only this phase.
     Deploying,
     /// The new version has passed, and the old containers cannot be restored.
     Finishing,
@@ -132,7 +132,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         Ok(containers)
     }
 
-    /// The present state of these containers.
+    /// Inspects these containers again, and returns their current state.
     pub(super) async fn reinspect_containers(
         &self,
         containers: &[LocalContainer],
