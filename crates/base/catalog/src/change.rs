@@ -12,11 +12,11 @@ use crate::{Port, Service, Status, Timestamp};
 pub struct Change {
     /// The instance after the change, as snapshots show it.
     pub service: Arc<Service>,
-    /// Previous status; [`Status::Unknown`] for an instance never seen.
+    /// The instance's status before the change; [`Status::Unknown`] for an instance never seen.
     pub previous: Status,
     /// Ports that have moved to another address.
     pub address_changes: Vec<AddressChange>,
-    /// The state's `LastChanged` at the change.
+    /// Time of the change: the catalog's `last_changed` timestamp right after it.
     pub time: Timestamp,
     /// Whether this host inferred the change itself (a host joined or died, or a record expired),
     /// instead of receiving a new record. If so, the record's timestamp is not the time of the

@@ -20,7 +20,7 @@ pub struct PortClaim {
     pub port: u16,
     /// Name of the service.
     pub service: String,
-    /// Mode of the instances. UDP ports have none.
+    /// Proxy mode of the claiming instances. UDP ports have none.
     pub mode: Option<ProxyMode>,
 }
 
@@ -50,7 +50,7 @@ impl PortClaim {
         }
     }
 
-    /// Whether both are for the same port.
+    /// Whether both claims are for the same protocol and port number.
     pub fn has_same_port(&self, other: &Self) -> bool {
         (self.protocol, self.port) == (other.protocol, other.port)
     }
@@ -66,7 +66,7 @@ impl PortClaim {
     }
 }
 
-/// A group of existing instances in the index.
+/// Selects a group of instances in the claim index. Tombstones are in no group.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClaimantGroup {
     /// The instances of this service that claim any port.
@@ -74,16 +74,16 @@ pub enum ClaimantGroup {
     /// The instances of this service that are part of a project. They claim its name, and need no
     /// ServicePort.
     InProject(String),
-    /// The instances that hold this port, or use it while its holder is away.
+    /// The instances that hold this port, or use it while the host of its previous owner is down.
     Holding(Protocol, u16),
-    /// The instances that wait for this port.
+    /// The instances whose claim on this port has no effect yet, because it conflicts with another.
     Waiting(Protocol, u16),
 }
 
-/// Host and ID of an instance, shared by its entries.
+/// Host and ID of an instance, shared by all of its entries in the index.
 type InstanceKey = Arc<(String, String)>;
 
-/// The claims of all existing instances.
+/// Index of the ServicePort claims of all instances that are not tombstones.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClaimIndex {
     /// The number of instance ports that make each claim. `modes` counts the same ports by service

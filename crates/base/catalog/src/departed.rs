@@ -18,9 +18,10 @@ use crate::{MemberKind, Service, Status, Timestamp, entry::with_status, json};
 /// How long a departed host stays listed. Gossip tries to reconnect to a dead host for just as
 /// long.
 pub const DEPARTED_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Maximum entries. Hosts that left are dropped first, then the oldest deaths.
+/// Maximum number of departed hosts that are listed. Hosts that left are dropped first, then the
+/// oldest deaths.
 pub(crate) const DEPARTED_HOSTS_MAX: usize = 256;
-/// Maximum instances of one entry.
+/// Maximum number of instances kept for one dead host.
 const INSTANCES_PER_HOST_MAX: usize = 1024;
 
 /// How a host stopped being a member.
@@ -49,7 +50,7 @@ pub struct DepartedHost {
     pub since: Timestamp,
     /// Time of the last contact, if an agent knows it.
     pub last_heard: Option<Timestamp>,
-    /// Tombstones of the instances that it had at its death, by ID.
+    /// Tombstones of the instances that the host had when it died, sorted by ID.
     #[serde(default, deserialize_with = "deserialize_valid_records")]
     pub instances: Vec<Arc<Service>>,
 }
@@ -65,7 +66,7 @@ fn deserialize_valid_records<'de, D: Deserializer<'de>>(
 }
 
 impl DepartedHost {
-    /// Whether it has died, and not left.
+    /// Whether the host died, as opposed to leaving the cluster.
     pub fn is_dead(&self) -> bool {
         self.departure == Departure::Dead
     }

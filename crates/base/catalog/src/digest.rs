@@ -40,8 +40,8 @@ impl IdentityHash {
         (self.0 % BUCKET_COUNT as u64) as usize
     }
 
-    /// Hash of this record's status and timestamp; never 0, which stands for "not summarised".
-    /// `updated` is `None` for records that get a new timestamp with every refresh.
+    /// Hash of this record's status and timestamp; never 0, which stands for a record that is not
+    /// in the digest. `updated` is `None` for records that get a new timestamp with every refresh.
     pub(crate) fn state_hash(self, status: Status, updated: Option<Timestamp>) -> u64 {
         let mut bytes = [0; 25];
         bytes[..8].copy_from_slice(&self.0.to_le_bytes());

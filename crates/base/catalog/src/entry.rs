@@ -41,7 +41,7 @@ pub(crate) enum RecordValidity {
 /// of receipt, so hosts that received the same records hold equal entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RecordEntry {
-    /// Record as its origin wrote it.
+    /// The record as the instance's own host wrote it.
     pub(crate) record: Arc<Service>,
     /// The record that snapshots show instead of `record`, if they differ:
     /// - a tombstone, if the host is down or a refresh is overdue;
@@ -98,12 +98,13 @@ impl RecordEntry {
         }
     }
 
-    /// Record as readers see it.
+    /// Returns the record as snapshots show it.
     pub(crate) fn visible_record(&self) -> &Arc<Service> {
         self.derived.as_ref().unwrap_or(&self.record)
     }
 
-    /// Returns whether readers see a tombstone that this host derived.
+    /// Returns whether snapshots show a tombstone only because the host is down or the record has
+    /// expired.
     pub(crate) fn is_derived_tombstone(&self) -> bool {
         self.visible_record().is_tombstone() && !self.record.is_tombstone()
     }
@@ -118,7 +119,7 @@ impl RecordEntry {
         (!self.visible_record().is_tombstone()).then_some(&self.record)
     }
 
-    /// Returns whether both share the same allocations, rather than merely being equal.
+    /// Returns whether both entries share the same allocations, rather than merely being equal.
     pub(crate) fn shares_allocation(&self, other: &Self) -> bool {
         let derived = match (&self.derived, &other.derived) {
             (Some(ours), Some(theirs)) => Arc::ptr_eq(ours, theirs),
@@ -127,7 +128,8 @@ impl RecordEntry {
         derived && Arc::ptr_eq(&self.record, &other.record)
     }
 
-    /// Hash of this record for the digest; 0 if it is not summarised.
+    /// Hash of this record for the digest; 0 if snapshots show a tombstone, which digests leave
+    /// out.
     pub(crate) fn digest_hash(&self, identity: IdentityHash, presence: HostPresence) -> u64 {
         if self.visible_record().is_tombstone() {
             return 0;

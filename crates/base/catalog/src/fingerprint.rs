@@ -14,7 +14,7 @@ impl Fingerprint {
     /// Number of digits that tables and messages show.
     pub const SHORT_DIGITS: usize = 12;
 
-    /// Returns the beginning of the text, which is enough to tell hosts apart.
+    /// Returns the first hexadecimal digits, which are enough to tell hosts apart.
     pub fn short(self) -> String {
         self.to_string()[..Self::SHORT_DIGITS].to_owned()
     }

@@ -54,11 +54,11 @@ pub enum HomeReason {
 pub struct HomeDecision {
     /// Position in the order of decisions, starting at 1.
     pub generation: u64,
-    /// The home; `None` if an operator has made the cluster forget it.
+    /// The host that holds the service's data; `None` if an operator has cleared the home.
     pub host: Option<String>,
     /// Why the decision was made.
     pub reason: HomeReason,
-    /// Time on the deciding host. For display only.
+    /// Time of the decision, by the clock of the host that made it. For display only.
     pub since: Timestamp,
     /// Number of members that the deciding host saw. In a tie, the larger side of a partition wins.
     pub members: usize,
@@ -96,7 +96,7 @@ pub struct DecisionContext<'a> {
 /// Why a decision cannot be recorded in the table.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HomeError {
-    /// The table is full.
+    /// The table already has [`HOMES_MAX`] services.
     #[error("the cluster has homes for {HOMES_MAX} services, which is the limit")]
     Full,
     /// A name is empty or too long.
@@ -110,7 +110,7 @@ impl HomeReason {
         !matches!(self, Self::FirstStart | Self::Oldest | Self::Rename)
     }
 
-    /// The reason as the end of a sentence such as "its home is n1, because …".
+    /// Returns the reason as the end of a sentence such as "its home is n1, because …".
     pub fn explanation(self) -> &'static str {
         match self {
             Self::FirstStart => "it first ran there",
@@ -137,7 +137,7 @@ impl HomeDecision {
         }
     }
 
-    /// Whether both are the same decision: the same home in the same generation, even if made by
+    /// Whether `other` is the same decision: the same home in the same generation, even if made by
     /// different hosts.
     fn is_same(&self, other: &Self) -> bool {
         (self.generation, &self.host) == (other.generation, &other.host)
@@ -154,7 +154,8 @@ impl HomeDecision {
     }
 
     fn merge_duplicate(&mut self, same: &Self) {
-        // Keep one of the two as a whole, so that the rank is that of a real decision.
+        // Keep one of the two decisions instead of mixing their fields, so that the resulting
+        // precedence is that of a real decision.
         let order = |one: &Self| {
             (
                 one.precedence_key(),
@@ -172,7 +173,7 @@ impl HomeDecision {
 }
 
 impl Home {
-    /// The decision that applies.
+    /// Returns the decision that is currently in effect.
     pub fn decision(&self) -> &HomeDecision {
         &self.0[0]
     }
@@ -182,7 +183,7 @@ impl Home {
         &self.0
     }
 
-    /// The home, unless it is forgotten.
+    /// Returns the host that holds the service's data; `None` if an operator has cleared the home.
     pub fn host(&self) -> Option<&str> {
         self.decision().host.as_deref()
     }
@@ -233,12 +234,12 @@ impl Homes {
         self.0.is_empty()
     }
 
-    /// The decisions for a service.
+    /// Returns the decisions on which host holds a service's data.
     pub fn get(&self, service: &str) -> Option<&Home> {
         self.0.get(service)
     }
 
-    /// The home of a service.
+    /// Returns the host that holds a service's data, if one is recorded.
     pub fn host_of(&self, service: &str) -> Option<&str> {
         self.get(service)?.host()
     }
@@ -263,7 +264,7 @@ impl Homes {
                 .is_some_and(|home| home != instance.hostname)
     }
 
-    /// Returns the decisions for some of the services.
+    /// Returns a copy with only the services that `is_wanted` accepts.
     #[must_use]
     pub fn filtered(&self, is_wanted: impl Fn(&str) -> bool) -> Self {
         let mut homes = self.clone();
@@ -283,7 +284,8 @@ impl Homes {
         xxh3_64(&serde_json::to_vec(&common).unwrap_or_default())
     }
 
-    /// Makes `host` the home of a service, or forgets the home. A repetition changes nothing.
+    /// Makes `host` the home of a service, or clears the home if it is `None`. Does nothing if that
+    /// is already the case and there is no conflicting decision.
     ///
     /// # Errors
     /// If a name is invalid, or the table is full.
@@ -323,7 +325,8 @@ impl Homes {
     /// Merges the decisions of another host, as far as they fit into the table.
     pub fn merge(&mut self, other: &Self) {
         for (service, home) in other.iter() {
-            // The agent reports a full table when it sees a service without a home.
+            // Ignore a full table here. The agent reports it when it finds a stateful service
+            // without a home.
             let _ = self.add(service, &home.0);
         }
     }
@@ -347,8 +350,9 @@ impl Homes {
         let mut home = Home(Vec::new());
         home.merge(decisions);
         if self.0.len() >= HOMES_MAX {
-            // Evict a forgotten home, but not in favour of another forgotten one: hosts would swap
-            // them forever.
+            // The table is full, so evict an entry without a host. Do that only for a new entry
+            // that has a host: otherwise agents would keep replacing one hostless entry with
+            // another.
             let forgotten = self.iter().find(|(_, other)| other.host().is_none());
             let forgotten = forgotten.filter(|_| home.host().is_some());
             let name = forgotten.ok_or(HomeError::Full)?.0.to_owned();

@@ -21,7 +21,8 @@ const FLAG_WITH_TIMESTAMPS: u64 = 1;
 const FLAG_HOST_DOWN: u64 = 2;
 const FLAGS_MASK: u64 = FLAG_WITH_TIMESTAMPS | FLAG_HOST_DOWN;
 
-/// Summaries of a host's live records as it wrote them, regardless of its membership state.
+/// Two hashes of a host's live records, with and without their timestamps. They cover the records
+/// as the host wrote them, regardless of its membership state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HostDigest {
     stamped: u64,
@@ -126,15 +127,15 @@ impl Snapshot {
         match self.members.get(&*host.name) {
             Some(ExpiryPolicy::Membership) => FLAG_WITH_TIMESTAMPS,
             Some(ExpiryPolicy::Refresh) => 0,
-            // The name is not, or no longer, that of a member.
+            // The host is not a member but not known to be dead, so its records need refreshes.
             None if host.live_records().next().is_some() => 0,
             None => FLAG_HOST_DOWN | FLAG_WITH_TIMESTAMPS,
         }
     }
 
     /// Selects the records to send to the peer with these per-host digests, and the hosts for which
-    /// to request records. A side that considers a host dead sends no records of it, so none are
-    /// requested from it.
+    /// to request records. An agent sends no records of a host that it considers dead, so those are
+    /// not requested from the peer.
     pub fn compare_host_digests(&self, theirs: &HostDigests) -> HostDigestComparison {
         let mut comparison = HostDigestComparison::default();
         let mut unseen = theirs.hosts.clone();

@@ -16,7 +16,7 @@ use crate::{Service, Timestamp};
 /// Maximum number of instances on one host. Large enough for one static file of the maximum size to
 /// replace another.
 pub const HOST_INSTANCES_MAX: usize = 25_000;
-/// Maximum ports of all instances of one host.
+/// Maximum total number of ports over all instances of one host.
 pub const HOST_PORTS_MAX: usize = 32_768;
 
 /// The number of existing instances on a host, and of their ports.
@@ -24,7 +24,7 @@ pub const HOST_PORTS_MAX: usize = 32_768;
 pub struct HostLoad {
     /// Number of instances.
     pub instances: usize,
-    /// Number of their ports.
+    /// Total number of ports of those instances.
     pub ports: usize,
 }
 
@@ -60,7 +60,8 @@ pub(crate) fn port_limit_rank(record: &Service) -> PortLimitRank<'_> {
     (record.port_list().len(), record.created, &record.id)
 }
 
-/// Returns the first record, by rank, whose ports are beyond the limit.
+/// Sorts the records by [`PortLimitRank`], and returns the first one whose ports exceed the host's
+/// port limit.
 pub(crate) fn first_beyond_port_limit(mut records: Vec<&Arc<Service>>) -> Option<&Arc<Service>> {
     records.sort_unstable_by_key(|&record| port_limit_rank(record));
     let mut load = HostLoad::default();

@@ -14,7 +14,7 @@ use crate::{
 /// The addresses, ports, keys and containers of the local host, as inputs for deriving routes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LocalHost {
-    /// Address in the cluster, if known.
+    /// The address that this host advertises to the cluster, if known.
     pub address: Option<IpAddr>,
     /// Ports announced at `address` that this host must reach at a local interface address instead,
     /// because it is behind NAT.
@@ -25,7 +25,7 @@ pub struct LocalHost {
     pub loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// The bind address, at which each host serves the ServicePorts locally.
     pub bind: Option<IpAddr>,
-    /// Addresses of bridges inside this host. Other hosts may have the same.
+    /// Addresses of bridges inside this host. Other hosts may use the same addresses.
     pub bridge_addresses: BTreeSet<IpAddr>,
     /// Ports that this host's containers publish. Includes stopped containers, which need their
     /// ports free to start again.
@@ -38,8 +38,8 @@ pub struct LocalHost {
     pub pending_service_ports: BTreeSet<u16>,
     /// Whether packets to a port of the bind address can be redirected to another port.
     pub can_redirect: bool,
-    /// Whether the kernel can give the connections for a port of the bind address to any socket of
-    /// the proxy.
+    /// Whether the kernel can steer connections on the bind address to a proxy socket that listens
+    /// on a different port.
     pub can_steer: bool,
     /// Ports of the agent itself. Containers may use them at the bind address.
     pub agent_ports: Vec<u16>,
@@ -47,7 +47,7 @@ pub struct LocalHost {
     pub unreachable: BTreeSet<String>,
     /// Whether the built-in proxy runs beside HAProxy or Envoy, which may occupy the ServicePorts.
     pub has_other_proxy: bool,
-    /// Keys for tunnels, one for each valid gossip key and in their order.
+    /// Tunnel keys, one derived from each valid gossip key, in keyring order.
     pub tunnel_keys: Vec<TunnelKey>,
     /// This host's identity in tunnels, and the peers that it rejects.
     pub tunnel_trust: TunnelTrust,
@@ -59,8 +59,8 @@ pub struct LocalHost {
     pub static_addresses: BTreeMap<String, IpAddr>,
     /// The names in `static_addresses` that are this host's own and resolve to a loopback address.
     pub own_names: BTreeSet<String>,
-    /// Unhealthy static instances with DNS names that failed their latest check: the addresses that
-    /// they had at that time, by instance ID.
+    /// The addresses at which unhealthy static instances with DNS names failed their latest health
+    /// check, by instance ID.
     pub failing_targets: BTreeMap<String, Vec<IpAddr>>,
     /// Services that Compose runs on this host without the override file of `sidecar compose`, as
     /// `PROJECT/SERVICE`.

@@ -36,7 +36,7 @@ impl LocalityPolicy {
     /// text are no preference; any other text is an error.
     ///
     /// # Errors
-    /// The unknown text.
+    /// Returns the text if it names no policy.
     pub fn parse(text: &str) -> Result<Option<Self>, &str> {
         match text.trim().to_ascii_lowercase().as_str() {
             "" | "any" => Ok(None),
@@ -46,7 +46,7 @@ impl LocalityPolicy {
         }
     }
 
-    /// Name on the wire.
+    /// Returns the policy's name in JSON records.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Host => "host",

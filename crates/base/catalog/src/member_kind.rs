@@ -17,11 +17,11 @@ pub enum MemberKind {
 /// What keeps a host's records from expiring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpiryPolicy {
-    /// Membership: records are valid as long as their host is a member. Applies to agents of this
+    /// Records are valid as long as their host is a member. Applies to agents of this
     /// implementation.
     Membership,
-    /// Refreshes: each record must be refreshed within its lifespan. Applies to Go Sidecar, and to
-    /// records under a name that is not a member's.
+    /// Each record must be refreshed within its lifespan. Applies to Go Sidecar, and to records
+    /// under a name that is not a member's.
     Refresh,
 }
 

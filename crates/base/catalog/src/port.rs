@@ -36,7 +36,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// `tcp` or `udp`, in any case and with blanks around it.
+    /// Parses `tcp` or `udp`, ignoring case and surrounding white space.
     pub fn parse(text: &str) -> Option<Self> {
         match text.trim().to_ascii_lowercase().as_str() {
             "tcp" => Some(Self::Tcp),
@@ -45,7 +45,7 @@ impl Protocol {
         }
     }
 
-    /// Name on the wire.
+    /// Returns the protocol's name in JSON records.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -57,17 +57,17 @@ impl Protocol {
 /// One port of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Port {
-    /// `tcp`, `udp`, or any other text from an old peer (kept, never routed).
+    /// The protocol: `tcp` or `udp`. Any other value from a peer is kept, but never routed.
     pub kind: String,
     /// Actual port of the instance at [`Port::ip`].
     pub port: u16,
-    /// Well-known port for clients; 0 means not offered through the proxy.
+    /// The ServicePort: the well-known port at which the proxy serves clients; 0 if there is none.
     pub service_port: u16,
-    /// Address of the real port; empty in records of very old peers.
+    /// IP address or DNS name at which the instance listens; empty in records of very old peers.
     pub ip: String,
     /// How other hosts can reach the port.
     pub access: PortAccess,
-    /// State of the port's ServicePort claim, as decided by the record's origin.
+    /// State of the port's ServicePort claim, as decided by the instance's own host.
     pub claim_state: ClaimState,
 }
 
@@ -137,8 +137,8 @@ impl Port {
         !self.is_private() && self.port >= EPHEMERAL_PORT_MIN
     }
 
-    /// Whether its address is valid only on its own host, as that of a container without a
-    /// published port.
+    /// Whether the port's address is valid only on the instance's host, as that of a container
+    /// without a published port.
     pub fn is_private(&self) -> bool {
         self.access != PortAccess::Public
     }

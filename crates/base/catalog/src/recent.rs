@@ -16,7 +16,7 @@ pub(crate) struct RecentChange {
     host: Arc<str>,
     id: Arc<str>,
     older: Option<Arc<Self>>,
-    /// Number of links from here on.
+    /// Length of the list, from this link to the oldest one.
     length: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Instance of a service, as its origin announces it: the unit of gossip.
+//! Instance of a service, as its own host announces it: the unit of gossip.
 //!
 //! Weight and locality are separate fields that are present only if the owner sets them, so that
 //! all other fields stay as Go Sidecar writes them. Go Sidecar drops them from records that it
@@ -21,7 +21,7 @@ pub enum Status {
     Alive = 0,
     /// 1: gone. Unknown numbers on the wire also read as this status.
     Tombstone = 1,
-    /// 2: its check failed.
+    /// 2: the instance failed its health check.
     Unhealthy = 2,
     /// 3: not checked yet, or the check itself broke.
     Unknown = 3,
@@ -87,7 +87,7 @@ impl ProxyMode {
         }
     }
 
-    /// Name on the wire.
+    /// Returns the mode's name in JSON records.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Http => "http",
@@ -101,7 +101,8 @@ impl ProxyMode {
 /// instance where the difference matters.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Service {
-    /// Unique on its host: first 12 hex digits of a container ID, or a hash for static services.
+    /// The instance's ID, unique on its host: the first 12 hex digits of a container ID, or a hash
+    /// for static services.
     pub id: String,
     /// Name of the service.
     pub name: String,
@@ -111,13 +112,14 @@ pub struct Service {
     pub created: Timestamp,
     /// Name of the owning host, equal to that host's node name in gossip.
     pub hostname: String,
-    /// Ports; `None` is the wire's `null`, which differs from an empty list only there.
+    /// The instance's ports. `None` is JSON `null`, and otherwise means the same as an empty list.
     pub ports: Option<Vec<Port>>,
-    /// Version of this record: a timestamp from its origin's clock. The newest wins.
+    /// Version of this record: a timestamp from the clock of the host that wrote it. The newest
+    /// wins.
     pub updated: Timestamp,
     /// Proxy mode as written; see [`Service::mode`].
     pub proxy_mode: String,
-    /// Health, as reported by its owner.
+    /// The instance's health, as reported by its own host.
     pub status: Status,
     /// Share of the traffic relative to other instances of the service, 1 to 255; see
     /// [`Service::weight`]. Go Sidecar neither writes nor forwards it.
@@ -138,7 +140,7 @@ const TEXT_FIELD_BYTES_MAX: usize = 1024;
 /// Maximum number of ports of one instance.
 const INSTANCE_PORTS_MAX: usize = 1024;
 
-/// Reason for rejecting a record from outside.
+/// Why an instance record fails validation.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum InvalidService {
     /// A required field is empty.
@@ -158,9 +160,9 @@ pub enum InvalidService {
     TooLong {
         /// JSON name of the field.
         field: &'static str,
-        /// Its length, in bytes or items.
+        /// The field's length, in bytes or items.
         length: usize,
-        /// The limit.
+        /// The maximum allowed length.
         max: usize,
     },
 }
@@ -186,7 +188,7 @@ impl Service {
             .then_some(entry)
     }
 
-    /// Name of its project, if it is [part of one](Tags::is_in_project).
+    /// Name of the instance's Compose project, if it is [part of one](Tags::is_in_project).
     pub fn project(&self) -> Option<&str> {
         let (project, _) = self.name.rsplit_once('/')?;
         self.traits.is_in_project().then_some(project)
@@ -207,7 +209,8 @@ impl Service {
         self.status == Status::Alive
     }
 
-    /// Whether other hosts cannot route to one of its ports, because its host has no gossip key.
+    /// Whether other hosts cannot route to one of the instance's ports, because its host has no
+    /// gossip key.
     pub fn lacks_tunnel(&self) -> bool {
         self.port_list()
             .iter()
@@ -242,7 +245,8 @@ impl Service {
         self
     }
 
-    /// The tag of the image reference, or nothing. It is the version in `/api/v2`.
+    /// The tag of the image reference, or an empty string. Shown as the instance's version in
+    /// `/api/v2`.
     pub fn image_tag(&self) -> &str {
         let tag = self.image.rsplit_once(':').map(|(_, tag)| tag);
         // A colon before the last slash belongs to the port of a registry.

@@ -21,7 +21,7 @@ use crate::Service;
 /// seconds to refute the dead reports of both sides.
 pub const SILENCE_GRACE: Duration = Duration::from_secs(10);
 
-/// Time in which a live host refutes its death.
+/// Time allowed for a host that was wrongly declared dead to refute that in gossip.
 const REFUTATION_TIME: Duration = Duration::from_secs(2);
 
 /// Stage of the grace period for a silent host.
@@ -41,9 +41,9 @@ pub struct SilentHost {
     pub address: SocketAddr,
     /// The host's alive and draining instances, as readers saw them before its death.
     pub instances: Vec<Arc<Service>>,
-    /// Stage of the wait.
+    /// Current stage of the grace period.
     pub stage: SilenceStage,
-    /// Time at which this agent learned of its death.
+    /// Time at which this agent learned that the host was declared dead.
     pub since: Instant,
 }
 

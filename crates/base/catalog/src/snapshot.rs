@@ -29,7 +29,7 @@ pub struct HostRecords {
     pub name: Arc<str>,
     /// Timestamp of the newest accepted record.
     pub last_updated: Timestamp,
-    /// Time of the last material change, which is more than a refresh.
+    /// Time of the last change to the host's records that was more than a refresh.
     pub last_changed: Timestamp,
     /// See [`Snapshot::newest_dropped_tombstone`].
     pub(crate) dropped_until: Option<Timestamp>,
@@ -39,8 +39,8 @@ pub struct HostRecords {
     pub(crate) digest: HostDigest,
     /// Count of the records that readers do not see as tombstones, with their ports as written.
     pub(crate) load: HostLoad,
-    /// The first record, in `rank` order, whose ports are hidden because the host exceeds its port
-    /// limit. The ports of all later records are hidden too.
+    /// The first record, in `port_limit_rank` order, whose ports are hidden because the host
+    /// exceeds its port limit. The ports of all later records are hidden too.
     pub(crate) first_over_port_limit: Option<Arc<Service>>,
     /// Whether changes may have affected `first_over_port_limit`, so that it must be recomputed.
     pub(crate) needs_port_limit_check: bool,
@@ -68,12 +68,12 @@ impl HostRecords {
         self.entries.values().map(RecordEntry::visible_record)
     }
 
-    /// One instance, as [`HostRecords::services`] shows it.
+    /// Returns the instance with this ID, as [`HostRecords::services`] shows it.
     pub fn service(&self, id: &str) -> Option<&Arc<Service>> {
         self.entries.get(id).map(RecordEntry::visible_record)
     }
 
-    /// Instances by ID as their origin wrote them, without those that appear as tombstones only
+    /// Instances by ID as their own host wrote them, without those that appear as tombstones only
     /// because the host is dead or the record expired.
     pub fn origin_records(&self) -> impl Iterator<Item = &Arc<Service>> {
         let written = self
@@ -93,9 +93,10 @@ impl HostRecords {
 /// An immutable view of the cluster. Cloning is cheap; consecutive snapshots share unchanged parts.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
-    /// Increases with every publication, including mere refreshes.
+    /// Version counter that increases with every update of the state, including mere refreshes.
     pub version: u64,
-    /// Increases with every material change. Consumers that reconcile compare this number.
+    /// Counter that increases whenever an instance changes in more than its timestamp. Consumers
+    /// that reconcile compare this number.
     pub changes: u64,
     /// Hosts by name. Each of them has at least one record.
     pub hosts: RedBlackTreeMapSync<Arc<str>, Arc<HostRecords>>,
@@ -108,13 +109,14 @@ pub struct Snapshot {
     pub silent: Arc<BTreeMap<Arc<str>, Arc<SilentHost>>>,
     /// Zones and regions of the members that have announced them.
     pub localities: RedBlackTreeMapSync<Arc<str>, Arc<Locality>>,
-    /// Members and silent hosts that accept tunnels.
+    /// Hosts that accept tunnels: members, and hosts in `silent`.
     pub tunnel_hosts: RedBlackTreeMapSync<Arc<str>, TunnelHost>,
-    /// Increases with every change of `members`, `localities` and `tunnel_hosts`.
+    /// Counter that increases with every change of `members`, `localities` and `tunnel_hosts`.
     pub topology: u64,
-    /// Summary of all live records, as their origins wrote them.
+    /// Digest of all live records, as their own hosts wrote them.
     pub digest: Arc<Digest>,
-    /// Time of the last material change. Never decreases, and increases with every such change.
+    /// Time of the last instance change that was more than a refresh. Never decreases, and
+    /// increases with every such change.
     pub last_changed: Timestamp,
     /// Name of the cluster.
     pub cluster_name: Arc<str>,
@@ -123,7 +125,8 @@ pub struct Snapshot {
     pub(crate) recent: Option<Arc<RecentChange>>,
 }
 
-/// One instance in two snapshots. At least one of them has it.
+/// The old and new version of an instance that differs between two snapshots. At least one is
+/// present.
 #[derive(Debug, Clone, Copy)]
 pub struct InstanceDiff<'a> {
     /// Instance in the older snapshot.
@@ -180,8 +183,8 @@ impl Snapshot {
         self.hosts.values().flat_map(|host| host.services())
     }
 
-    /// The instances of all silent hosts, as they were before. [`Snapshot::services`] has their
-    /// tombstones.
+    /// The last known instances of hosts that were just declared dead and may still return.
+    /// [`Snapshot::services`] has their tombstones.
     pub fn silent_instances(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.silent.values().flat_map(|host| &host.instances)
     }
@@ -207,19 +210,20 @@ impl Snapshot {
         host.is_some_and(|host| host.had_instance(&instance.id))
     }
 
-    /// All records in these buckets as their origins wrote them, ordered by host and ID, without
-    /// those that readers see as derived tombstones.
+    /// All records in these buckets as their own hosts wrote them, ordered by host and ID. Leaves
+    /// out expired records and those of dead hosts.
     pub fn records_in_buckets(&self, buckets: &Buckets) -> impl Iterator<Item = &Arc<Service>> {
         let records = self.hosts.values().flat_map(|host| host.origin_records());
         records.filter(|record| buckets.contains(&bucket_of(record)))
     }
 
-    /// One instance.
+    /// Returns the instance with this host and ID.
     pub fn service(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
         self.hosts.get(hostname)?.service(id)
     }
 
-    /// One instance of [`HostRecords::origin_records`].
+    /// Returns an instance's record as its own host wrote it; `None` if it is unknown, has expired,
+    /// or its host is down.
     pub fn origin_record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
         let entry = self.hosts.get(hostname)?.entries.get(id)?;
         (!entry.is_derived_tombstone()).then_some(&entry.record)
@@ -268,8 +272,8 @@ impl Snapshot {
         differences.filter(differs).collect()
     }
 
-    /// Visits every host, and every instance of the hosts that differ. Shared parts are recognised
-    /// by their address.
+    /// Computes the differences from `older` by visiting every host, and every instance of the
+    /// hosts that differ. Shared parts are recognised by their address.
     pub(crate) fn all_differences<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
         let mut differences = Vec::new();
         let by_name = |a: &&Arc<HostRecords>, b: &&Arc<HostRecords>| a.name.cmp(&b.name);

@@ -48,24 +48,24 @@ pub const FUTURE_TIMESTAMP_MAX: Duration = Duration::from_secs(10 * 60);
 /// measured with the monotonic one.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {
-    /// Wall clock.
+    /// Wall-clock time.
     pub wall: Timestamp,
-    /// Monotonic clock.
+    /// Time on the monotonic clock.
     pub monotonic: Instant,
 }
 
 /// Author of a record, which determines how far the record is trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordAuthor {
-    /// This host. Its timestamps are accepted even if its clock was set back far.
+    /// This host wrote the record. Its timestamps are accepted even if its clock was set back far.
     Own,
-    /// A peer. A timestamp far in the future is rejected. A draining instance stays draining when
-    /// it is reported alive, because Go Sidecar never gossips a drain and its next refresh would
-    /// undo it. Hosts under [`ExpiryPolicy::Membership`] are exempt: they announce both the start
-    /// and the end of a drain.
+    /// A peer sent the record. A timestamp far in the future is rejected. A draining instance stays
+    /// draining when it is reported alive, because Go Sidecar never gossips a drain and its next
+    /// refresh would undo it. Hosts under [`ExpiryPolicy::Membership`] are exempt: they announce
+    /// both the start and the end of a drain.
     Peer,
-    /// The instance's own host. Treated like a peer, except that it knows which of its instances
-    /// exist.
+    /// The instance's own host sent the record. Treated like `Peer`, except that the record is
+    /// accepted even if it is older than a tombstone that was dropped.
     Origin,
 }
 
@@ -82,10 +82,10 @@ pub enum MergeOutcome {
 /// Reason for rejecting a record. The state is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordRejection {
-    /// Older than [`RECORD_AGE_MAX`].
+    /// The record is older than [`RECORD_AGE_MAX`].
     #[error("its stamp {0} is more than 3 h 1 min old")]
     Stale(Timestamp),
-    /// Newer than [`FUTURE_TIMESTAMP_MAX`] from now.
+    /// The record's timestamp is more than [`FUTURE_TIMESTAMP_MAX`] in the future.
     #[error("its stamp {0} is more than 10 min in the future; check that host's clock")]
     Future(Timestamp),
     /// The instance is unknown, and the record is not newer than
@@ -109,7 +109,7 @@ pub struct CatalogState {
     view: Snapshot,
     deadlines: Deadlines,
     claims: ClaimIndex,
-    /// Hosts that have reached a limit.
+    /// Hosts that have reached their limit on instances or ports.
     limited: BTreeSet<Arc<str>>,
 }
 
@@ -131,13 +131,13 @@ impl CatalogState {
         other
     }
 
-    /// The current view.
+    /// Returns the current snapshot.
     pub fn snapshot(&self) -> &Snapshot {
         &self.view
     }
 
-    /// Checks that the timestamp of a peer's record is plausible. Where no refreshes are needed, an
-    /// old timestamp is valid.
+    /// Checks that the timestamp of a peer's record is plausible. An old timestamp is valid if the
+    /// record's host is a member whose records need no refreshes.
     ///
     /// # Errors
     /// The reason why the timestamp is rejected.
@@ -211,7 +211,8 @@ impl CatalogState {
         let presence = self.presence(&name);
         let updated = record.updated;
         if presence == HostPresence::Down {
-            // The record must not outlive the host's down state, or it would read as alive.
+            // Keep the host marked as down for a full tombstone lifespan from now. If that mark
+            // expired first, this record would appear as alive.
             let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
             self.deadlines.set(&name, None, Some(forgotten));
             self.remove_changed_silent_instance(&record);
@@ -330,14 +331,15 @@ impl CatalogState {
     }
 
     /// Handles deadlines that have passed: records not refreshed read as tombstones, old tombstones
-    /// are forgotten.
+    /// are deleted.
     pub fn expire(&mut self, now: Now) -> Vec<Change> {
         self.advance_silent_hosts(now);
         let mut changes = Vec::new();
         while let Some((at, (host, id))) = self.deadlines.pop_expired(now.monotonic) {
             let Some(id) = id else {
-                // Host that is down: none of its records is in the digest, has another deadline, or
-                // is visible other than as a tombstone.
+                // A host has been down for the whole tombstone lifespan, so delete its records.
+                // They need no other cleanup: they appear as tombstones, are not in the digest, and
+                // have no deadlines of their own.
                 self.view.hosts.remove_mut(&host);
                 self.view.version += 1;
                 // Any number of records may have gone, so the list of recent changes is no longer
@@ -427,12 +429,12 @@ impl CatalogState {
         silences.chain(self.deadlines.first()).min()
     }
 
-    /// The record as its origin wrote it, not as snapshots show it.
+    /// Returns a record as its own host wrote it, not as snapshots show it.
     pub fn record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
         self.entry(hostname, id).map(|entry| &entry.record)
     }
 
-    /// All records held for a host, as their origin wrote them.
+    /// All records held for a host, as that host wrote them.
     pub fn records_of(&self, hostname: &str) -> impl Iterator<Item = &Arc<Service>> {
         let host = self.view.hosts.get(hostname);
         host.into_iter()
@@ -462,7 +464,7 @@ impl CatalogState {
         }
     }
 
-    /// Returns the stored copy of the name if there is one.
+    /// Returns a host name as an `Arc`, reusing the stored allocation if there is one.
     fn shared_name(&self, name: &str) -> Arc<str> {
         let member = self.view.members.get_key_value(name).map(|(name, _)| name);
         let stored = member.or_else(|| self.view.hosts.get(name).map(|host| &host.name));
@@ -494,8 +496,8 @@ impl CatalogState {
         })
     }
 
-    /// Changes the records of an existing host, given its previous and its current presence.
-    /// Returns the changes visible to readers.
+    /// Changes the records of an existing host, given its previous and its current membership
+    /// state. Returns the changes visible to readers.
     fn update_host(
         &mut self,
         name: &Arc<str>,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum length of the name of a cookie or header field, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// The value of the label `Sticky`.
+/// How the proxy keeps a client on the same instance, as set by the label `Sticky`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StickyMode {
@@ -36,7 +36,7 @@ impl StickyMode {
         }
     }
 
-    /// Whether it has an effect only on HTTP requests.
+    /// Whether this mode has an effect only on HTTP requests.
     pub fn needs_http(&self) -> bool {
         *self != Self::Client
     }

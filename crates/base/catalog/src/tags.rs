@@ -26,7 +26,8 @@ const ANY_LOCALITY_TAG: &str = "anywhere";
 const OBSERVED_PORTS_TAG: &str = "observed";
 const REFUSING_PORTS_TAG: &str = "refuses";
 const HELD_BY_DEPLOY_TAG: &str = "held";
-/// Agents of 0.5.0 also route by this tag, but set it only until the check has passed once.
+/// The tag behind [`Tags::is_fallback`]. Agents of 0.5.0 also route by it, but set it only until
+/// the check has passed once.
 const FALLBACK_TAG: &str = "unproven";
 
 /// Space-separated tags of an instance, such as `data` or `project=db,web`. Most instances have
@@ -75,7 +76,7 @@ impl Tags {
         self.value(DATA_TAG).is_some()
     }
 
-    /// See [`Self::has_data`].
+    /// Marks the instance as storing data; see [`Self::has_data`].
     pub fn set_has_data(&mut self) {
         self.add(DATA_TAG, "");
     }
@@ -86,7 +87,8 @@ impl Tags {
         self.value(DATA_TAG) == Some(DATA_TAG_COPY_VALUE)
     }
 
-    /// See [`Self::is_accepted_data_copy`].
+    /// Marks the instance as a copy that may serve alongside others; see
+    /// [`Self::is_accepted_data_copy`].
     pub fn set_accepted_data_copy(&mut self) {
         self.add(DATA_TAG, DATA_TAG_COPY_VALUE);
     }
@@ -102,7 +104,7 @@ impl Tags {
         StickyMode::parse(self.value(STICKY_TAG)?)
     }
 
-    /// See [`Self::sticky`].
+    /// Sets the service's sticky session mode.
     pub fn set_sticky(&mut self, sticky: &StickyMode) {
         self.add(STICKY_TAG, &sticky.to_string());
     }
@@ -112,7 +114,7 @@ impl Tags {
         self.value(BACKUP_TAG).is_some()
     }
 
-    /// See [`Self::is_backup`].
+    /// Marks the instance as a backup; see [`Self::is_backup`].
     pub fn set_backup(&mut self) {
         self.add(BACKUP_TAG, "");
     }
@@ -122,7 +124,7 @@ impl Tags {
         self.value(CLOSE_CONNECTIONS_TAG).is_some()
     }
 
-    /// See [`Self::closes_connections`].
+    /// Makes proxies close open connections to failed instances; see [`Self::closes_connections`].
     pub fn set_closes_connections(&mut self) {
         self.add(CLOSE_CONNECTIONS_TAG, "");
     }
@@ -152,28 +154,28 @@ impl Tags {
         self.value(ANY_LOCALITY_TAG).is_some()
     }
 
-    /// See [`Self::has_any_locality`].
+    /// Records the label `Locality=any`; see [`Self::has_any_locality`].
     pub fn set_any_locality(&mut self) {
         self.add(ANY_LOCALITY_TAG, "");
     }
 
-    /// How many ports at the end of the port list are named ports that were observed but not
-    /// declared by the container.
+    /// How many ports at the end of the port list were found listening without being declared by
+    /// the container. They have no ServicePort, and are routed by service name.
     pub fn observed_port_count(&self) -> usize {
         self.value(OBSERVED_PORTS_TAG)
             .and_then(|count| count.parse().ok())
             .unwrap_or(0)
     }
 
-    /// See [`Self::observed_port_count`].
+    /// Records how many ports were observed but not declared; see [`Self::observed_port_count`].
     pub fn set_observed_ports(&mut self, count: usize) {
         if count > 0 {
             self.add(OBSERVED_PORTS_TAG, &count.to_string());
         }
     }
 
-    /// Whether this named TCP port refuses connections: it is declared, but no process listens
-    /// there yet.
+    /// Whether this TCP port, which is routed by service name, refuses connections: it is declared,
+    /// but no process listens there yet.
     pub fn is_refusing_port(&self, port: u16) -> bool {
         let mut ports = self
             .value(REFUSING_PORTS_TAG)
@@ -182,7 +184,7 @@ impl Tags {
         ports.any(|other| other.parse() == Ok(port))
     }
 
-    /// See [`Self::is_refusing_port`].
+    /// Records the declared TCP ports on which no process listens yet.
     pub fn set_refusing_ports(&mut self, ports: &[u16]) {
         if !ports.is_empty() {
             self.add(
@@ -199,12 +201,14 @@ impl Tags {
         self.value(FALLBACK_TAG).is_some()
     }
 
-    /// See [`Self::is_fallback`].
+    /// Lets the instance get connections while its service has no healthy one; see
+    /// [`Self::is_fallback`].
     pub fn set_fallback(&mut self) {
         self.add(FALLBACK_TAG, "");
     }
 
-    /// Removes [`Self::is_fallback`], so that only its status counts.
+    /// Clears [`Self::is_fallback`], so that only the instance's status decides whether it gets
+    /// traffic.
     pub fn clear_fallback(&mut self) {
         self.remove(FALLBACK_TAG);
     }
@@ -215,7 +219,7 @@ impl Tags {
         self.value(HELD_BY_DEPLOY_TAG).is_some()
     }
 
-    /// See [`Self::is_held_by_deploy`].
+    /// Marks the instance as draining only because a deploy holds it back.
     pub fn set_held_by_deploy(&mut self) {
         self.add(HELD_BY_DEPLOY_TAG, "");
     }

@@ -29,7 +29,8 @@ impl Timestamp {
         Self(jiff::Timestamp::from_second(-62_135_596_800).unwrap_or(jiff::Timestamp::MIN))
     }
 
-    /// From nanoseconds since the epoch, clamped to the representable range (years -9999 to 9999).
+    /// Creates a timestamp from nanoseconds since the epoch, clamped to the representable range
+    /// (years -9999 to 9999).
     pub fn from_unix_nanos(nanos: i128) -> Self {
         Self(
             jiff::Timestamp::from_nanosecond(nanos).unwrap_or(if nanos < 0 {
@@ -45,13 +46,13 @@ impl Timestamp {
         self.0.as_nanosecond()
     }
 
-    /// Later by `duration`, clamped.
+    /// Adds `duration`, saturating at the latest representable time.
     #[must_use]
     pub fn plus(self, duration: Duration) -> Self {
         Self::from_unix_nanos(self.as_unix_nanos() + duration_to_nanos(duration))
     }
 
-    /// Earlier by `duration`, clamped.
+    /// Subtracts `duration`, saturating at the earliest representable time.
     #[must_use]
     pub fn minus(self, duration: Duration) -> Self {
         Self::from_unix_nanos(self.as_unix_nanos() - duration_to_nanos(duration))

@@ -1,4 +1,5 @@
-//! Facts about tunnels, the encrypted connections between the proxies of two hosts.
+//! Keys, addresses and access rights for tunnels, the encrypted connections between the proxies of
+//! two hosts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,9 +39,9 @@ pub struct TunnelHost {
 pub struct TunnelTrust {
     /// Seed of this host's key pair. Older agents have none.
     pub host_key: Option<TunnelKey>,
-    /// Keys of the expelled hosts.
+    /// Public key fingerprints of the hosts that were expelled from the cluster.
     pub expelled: BTreeSet<Fingerprint>,
-    /// Guests by their keys.
+    /// Access rights of guests (non-member machines), by the fingerprint of their public key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub guests: BTreeMap<Fingerprint, GuestAccess>,
 }

@@ -9,15 +9,15 @@ use crate::{
 /// Reason for rejecting a record or state document.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Not JSON.
+    /// The input is not valid JSON.
     #[error("not JSON: {0}")]
     Syntax(#[from] serde_json::Error),
-    /// JSON of another shape.
+    /// A JSON value has the wrong type or is out of range.
     #[error("field {field} is {found}, expected {expected}")]
     Shape {
         /// JSON name of the field.
         field: &'static str,
-        /// The value, cut to a readable length.
+        /// The rejected value, truncated to 60 characters.
         found: String,
         /// Description of the expected value.
         expected: &'static str,

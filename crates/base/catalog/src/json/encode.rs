@@ -197,12 +197,12 @@ struct ChangeEvent<'a> {
     time: Timestamp,
 }
 
-/// One record, compact: the payload of a gossip message.
+/// Encodes one record as compact JSON: the payload of a gossip message.
 pub fn encode_service(service: &Service) -> String {
     to_compact_json(&RecordJson(service, Audience::Peer))
 }
 
-/// The whole state as readers see it, compact: `/api/state.json`.
+/// Encodes the whole state, as snapshots show it, as compact JSON for `/api/state.json`.
 pub fn encode_state(snapshot: &Snapshot) -> String {
     to_compact_json(&state_json(snapshot, Audience::Client))
 }
@@ -220,7 +220,8 @@ pub fn encode_services_by_name(snapshot: &Snapshot) -> String {
     to_compact_json(&snapshot.by_name())
 }
 
-/// Services by name with the cluster's members, indented: `/api/services.json`.
+/// Encodes the instances by service name, and the cluster's members, as indented JSON for
+/// `/api/services.json`.
 pub fn encode_services(snapshot: &Snapshot) -> String {
     let members = snapshot.members.keys().map(|name| {
         let host = snapshot.hosts.get(name);
@@ -238,7 +239,8 @@ pub fn encode_services(snapshot: &Snapshot) -> String {
     })
 }
 
-/// The instances of one service, indented: `/api/services/NAME.json`. `None` when there are none.
+/// Encodes the instances of one service as indented JSON for `/api/services/NAME.json`. `None` when
+/// there are none.
 pub fn encode_service_list(snapshot: &Snapshot, name: &str) -> Option<String> {
     let services = snapshot.services().filter(|service| service.name == name);
     let services: Vec<_> = services.collect();
@@ -251,7 +253,7 @@ pub fn encode_service_list(snapshot: &Snapshot, name: &str) -> Option<String> {
     })
 }
 
-/// Change event for a listener: the whole state and the change that caused it, compact.
+/// Encodes a webhook's request body as compact JSON: the whole state and the change that led to it.
 pub fn encode_change_event(snapshot: &Snapshot, change: &Change) -> String {
     to_compact_json(&ChangeJson {
         state: state_json(snapshot, Audience::Client),

@@ -8,20 +8,20 @@ use std::{sync::Arc, time::Instant};
 
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
-/// A record, by host and ID. Without an ID, the down state of the host together with all its
-/// records.
+/// What expires at a deadline: one record (host and ID), or, without an ID, a host that is down
+/// together with all its records.
 type DeadlineKey = (Arc<str>, Option<Arc<str>>);
 
-/// Deadlines of a state; see the module documentation.
+/// The times at which records and down hosts expire, indexed both by time and by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Deadlines {
-    /// Soonest first.
+    /// All deadlines, earliest first.
     due: RedBlackTreeSetSync<(Instant, DeadlineKey)>,
     by_key: RedBlackTreeMapSync<DeadlineKey, Instant>,
 }
 
 impl Deadlines {
-    /// Returns whether this host is down and not forgotten yet.
+    /// Returns whether this host is down and its entry has not expired yet.
     pub(super) fn is_down(&self, host: &str) -> bool {
         self.by_key.contains_key(&(host.into(), None))
     }
@@ -50,7 +50,7 @@ impl Deadlines {
         }
     }
 
-    /// Soonest deadline.
+    /// Returns the earliest deadline.
     pub(super) fn first(&self) -> Option<Instant> {
         self.due.first().map(|(at, _)| *at)
     }

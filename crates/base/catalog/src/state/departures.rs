@@ -1,4 +1,4 @@
-//! Changes of the list of departed hosts.
+//! Maintains the catalog's list of hosts that have died or left.
 
 use std::sync::Arc;
 

@@ -12,12 +12,13 @@ use crate::{
     recent::RecentChange,
 };
 
-/// Update in progress; see the module documentation.
+/// An update of one host's records in progress. Borrows the digest, deadlines and indexes that must
+/// change with them.
 pub(super) struct HostUpdate<'a> {
     pub(super) host: &'a mut HostRecords,
-    /// Presence of the host when the current records were stored.
+    /// Membership state of the host when the current records were stored.
     pub(super) before: HostPresence,
-    /// Current presence of the host.
+    /// Current membership state of the host.
     pub(super) presence: HostPresence,
     pub(super) digest: &'a mut Arc<Digest>,
     pub(super) deadlines: &'a mut Deadlines,
@@ -60,7 +61,7 @@ impl HostUpdate<'_> {
         }
     }
 
-    /// Stores an entry, and notes the change for readers and in the summaries.
+    /// Stores an entry, records the change for readers, and updates the digests and indexes.
     pub(super) fn replace(&mut self, id: &Arc<str>, old: Option<&RecordEntry>, new: RecordEntry) {
         let visible = old.map(RecordEntry::visible_record);
         if visible.is_none_or(|visible| visible.differs_materially(new.visible_record())) {
@@ -102,7 +103,8 @@ impl HostUpdate<'_> {
         self.host.last_updated = stamps.max().unwrap_or(Timestamp::EPOCH);
     }
 
-    /// Updates the host's summaries, the digest and the index of claims for one record.
+    /// Updates the host's instance and port counts, both digests and the index of claims for one
+    /// record.
     fn update_summaries(
         &mut self,
         record: &Service,

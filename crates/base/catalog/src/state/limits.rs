@@ -10,8 +10,8 @@ use crate::{
 };
 
 impl CatalogState {
-    /// Brings all hosts within their limits, and shows ports that fit again. The writer calls it
-    /// before it publishes a snapshot. Visits only hosts that have reached a limit.
+    /// Brings all hosts within their limits, and restores hidden ports that fit again. The writer
+    /// calls it before it publishes a snapshot. Visits only hosts that have reached a limit.
     pub fn enforce_limits(&mut self, now: Now) -> Vec<Change> {
         let mut changes = Vec::new();
         for name in std::mem::take(&mut self.limited) {
@@ -56,7 +56,7 @@ impl HostRecords {
             || self.first_over_port_limit.is_some()
     }
 
-    /// Whether the ports of this record are beyond the limit.
+    /// Whether this record's ports must be hidden because the host exceeds its port limit.
     pub(super) fn hides_ports_of(&self, record: &Service) -> bool {
         let cut = self.first_over_port_limit.as_deref();
         cut.is_some_and(|cut| port_limit_rank(record) >= port_limit_rank(cut))

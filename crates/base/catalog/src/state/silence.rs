@@ -1,4 +1,5 @@
-//! Changes of the list of [silent hosts](SilentHost).
+//! Maintains the list of [silent hosts](SilentHost): those that were just declared dead and may
+//! still return.
 
 use std::{net::SocketAddr, sync::Arc};
 
