@@ -47,7 +47,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const PAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The events that describe a run of a container. `died` is Podman's name for `die`.
 const RUN_EVENTS: [&str; 5] = ["start", "kill", "oom", "die", "died"];
-/// Maximum size of a listing. A container takes one to four kilobytes.
+/// Maximum size of a list response, such as the container list. One container takes one to four
+/// kilobytes.
 const LISTING_BYTES_MAX: usize = 64 << 20;
 /// Maximum sizes of an event, and of the description of one container. Both hold the container's
 /// labels.
@@ -84,11 +85,11 @@ pub struct DockerClient {
     version_prefix: String,
     /// Name and version of the Docker daemon, as last reported.
     software: Option<String>,
-    /// See [`DockerClient::is_local`].
+    /// Whether the Docker daemon is on this host.
     is_local: bool,
-    /// See [`DockerClient::reassigns_ports_on_restart`].
+    /// Whether a daemon restart gives containers new published ports.
     renews_ports: bool,
-    /// See [`DockerClient::is_rootless`]; `None` until the settings were read.
+    /// Whether the daemon runs without root; `None` until its settings have been read.
     is_rootless: Option<bool>,
     /// Image references of containers whose image has lost its tag, by the container's ID.
     images: BTreeMap<String, String>,
@@ -151,8 +152,8 @@ impl DockerClient {
         self.software.as_deref().unwrap_or("the engine")
     }
 
-    /// Whether an event reports the signal with which the Docker daemon stops a container. Podman
-    /// has none.
+    /// Whether the daemon emits an event for the signal with which it stops a container. Podman
+    /// does not.
     pub fn reports_signals(&self) -> bool {
         !self.daemon_name_and_version().starts_with("Libpod")
     }
@@ -242,7 +243,7 @@ impl DockerClient {
         self.filtered_events(EVENT_FILTER, since).await
     }
 
-    /// Events of containers that are created or removed from now on.
+    /// Subscribes to the create and remove events of all containers.
     pub async fn create_and_remove_events(&self) -> Result<EventStream, EngineError> {
         const EVENT_FILTER: &str =
             r#"{"type":["container"],"event":["create","destroy","remove"]}"#;
@@ -258,8 +259,8 @@ impl DockerClient {
         self.filtered_events(&filter.to_string(), None).await
     }
 
-    /// The events that a [`RunTracker`](types::RunTracker) needs, and removals, of containers with
-    /// this label. `since` is as for [`DockerClient::events`].
+    /// Subscribes to events of containers with this label: removals, and those that a
+    /// [`RunTracker`](types::RunTracker) needs. `since` is as for [`DockerClient::events`].
     pub async fn run_events_of_labelled(
         &self,
         label: &str,
@@ -482,7 +483,7 @@ impl DockerClient {
     }
 }
 
-/// The event stream of one connection.
+/// An open subscription to the Docker daemon's events.
 #[derive(Debug)]
 pub struct EventStream {
     response: Response,
@@ -490,7 +491,7 @@ pub struct EventStream {
 }
 
 impl EventStream {
-    /// The next event. Cancel safe.
+    /// Waits for the next event. Cancel safe.
     pub async fn next(&mut self) -> Result<EngineEvent, EngineError> {
         loop {
             match self.lines.pop() {
@@ -512,9 +513,9 @@ impl EventStream {
 /// other kind.
 #[derive(Debug, Clone, Copy)]
 pub enum Filter<'a> {
-    /// The beginning of a container's ID.
+    /// Matches containers whose ID has this prefix.
     Id(&'a str),
-    /// `NAME` or `NAME=value`.
+    /// Matches a label, given as `NAME` or `NAME=value`.
     Label(&'a str),
     /// A container that runs, and is not paused.
     Running,

@@ -18,7 +18,7 @@ pub enum EngineEndpoint {
     Unix(PathBuf),
     /// HTTP over TCP.
     Tcp {
-        /// Name or address; an IPv6 address without its brackets.
+        /// Host name or IP address; an IPv6 address without its brackets.
         host: String,
         /// Port, 2375 by default, and 2376 with TLS.
         port: u16,
@@ -33,7 +33,7 @@ pub enum Encryption {
     /// No encryption.
     #[default]
     None,
-    /// By TLS. The Docker daemon's certificate is always verified.
+    /// The connection uses TLS. The Docker daemon's certificate is always verified.
     Tls {
         /// Directory with `ca.pem`, and with `cert.pem` and `key.pem` for a Docker daemon that
         /// authenticates its clients; `None` means the system's root certificates.
@@ -48,9 +48,9 @@ pub enum Encryption {
      tcp://host:2375, http://host:2375 or https://host:2376"
 )]
 pub struct InvalidEndpoint {
-    /// The text, without credentials.
+    /// The rejected URL, without credentials.
     pub value: String,
-    /// Reason why it is invalid.
+    /// Why the URL is invalid.
     pub reason: &'static str,
 }
 

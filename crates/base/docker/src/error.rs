@@ -1,4 +1,4 @@
-//! The error of this crate.
+//! The error type for requests to the Docker daemon.
 
 use std::{io, time::Duration};
 
@@ -81,7 +81,7 @@ fn root_cause(error: &hyper::Error) -> String {
     error.to_string()
 }
 
-/// Limits the time of one or more requests.
+/// Runs one or more Docker requests, and fails with [`EngineError::Timeout`] after `limit`.
 pub async fn with_timeout<T>(
     limit: Duration,
     requests: impl Future<Output = Result<T, EngineError>>,

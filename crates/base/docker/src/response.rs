@@ -21,7 +21,8 @@ pub(crate) struct Response {
     pub(crate) body: Body,
     /// Timeout for each chunk when reading the whole body.
     pub(crate) timeout: Duration,
-    /// The connection, if it can serve another request.
+    /// The pooled `docker` CLI connection, which returns to the pool once the body is read; `None`
+    /// for a direct socket.
     pub(crate) lease: Option<PooledConnection>,
 }
 

@@ -29,7 +29,7 @@ const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
 pub(crate) enum Transport {
-    /// A new connection for each request.
+    /// Connects directly to the daemon's socket, with a new connection for each request.
     Socket {
         endpoint: EngineEndpoint,
         resolver: Resolver,

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{mount::ContainerMount, state::ContainerState};
 use sys::text::invisible::is_invisible;
 
-/// Prefix of the labels for a container's ports.
+/// Prefix of the labels that give a container port its ServicePort, such as `ServicePort_80`.
 pub const SERVICE_PORT_LABEL_PREFIX: &str = "ServicePort_";
 /// Length of the short ID of a container or an image.
 const SHORT_ID_DIGITS: usize = 12;
@@ -30,10 +30,10 @@ pub(crate) struct IdOnly {
 pub struct Container {
     /// Full ID, 64 hex digits from Docker.
     pub id: String,
-    /// Names with a leading slash.
+    /// The container's names, each with a leading slash.
     names: Option<Vec<String>>,
     image: Option<String>,
-    /// ID of its image.
+    /// ID of the container's image.
     #[serde(rename = "ImageID")]
     pub image_id: Option<String>,
     command: Option<String>,
@@ -46,10 +46,10 @@ pub struct Container {
     /// Human-readable status, such as `Up 3 minutes (healthy)`.
     status: Option<String>,
     network_settings: Option<NetworkSettings>,
-    /// `null` from Podman.
+    /// The container's host settings; Podman sends `null`.
     host_config: Option<HostConfig>,
-    /// Kept as raw JSON: its shape differs between daemons, and must not make the container
-    /// undecodable.
+    /// The container's mounts, kept as raw JSON: their shape differs between daemons, and must not
+    /// make the container undecodable.
     #[serde(default)]
     mounts: Value,
 }
@@ -195,7 +195,7 @@ impl Container {
             .map(|(name, value)| (name.as_str(), value.as_deref().unwrap_or_default()))
     }
 
-    /// Whether it has any `ServicePort_` label.
+    /// Whether the container has any `ServicePort_` label.
     pub fn has_port_labels(&self) -> bool {
         let mut labels = self.labels();
         labels.any(|(label, _)| label.starts_with(SERVICE_PORT_LABEL_PREFIX))
@@ -227,12 +227,13 @@ impl Container {
         names.next().map_or("", String::as_str)
     }
 
-    /// Whether it is waiting for a restart: listed, but not running and without its ports.
+    /// Whether the container is waiting for a restart: listed, but not running and without its
+    /// ports.
     pub fn is_restarting(&self) -> bool {
         self.state == Some(ContainerState::Restarting)
     }
 
-    /// Whether it was created, and has never run.
+    /// Whether the container was created, and has never run.
     pub fn is_unstarted(&self) -> bool {
         self.state == Some(ContainerState::Created)
     }
@@ -242,7 +243,8 @@ impl Container {
         self.state == Some(ContainerState::Paused)
     }
 
-    /// Whether it runs. Daemons that do not list the state list only running containers.
+    /// Whether the container is running. Daemons that do not list the state list only running
+    /// containers.
     pub fn is_running(&self) -> bool {
         matches!(self.state, None | Some(ContainerState::Running))
     }
@@ -261,7 +263,8 @@ impl Container {
         codes.next()?.split_once(')')?.0.parse().ok()
     }
 
-    /// Whether it has run for less than a minute, from `Up 3 seconds` or `Up Less than a second`.
+    /// Whether the container has run for less than a minute, judging by a status such as
+    /// `Up 3 seconds` or `Up Less than a second`.
     pub fn is_up_under_a_minute(&self) -> bool {
         let status = self.status.as_deref().unwrap_or_default();
         status.starts_with("Up ") && status.contains("second")
@@ -306,7 +309,8 @@ impl Container {
         container
     }
 
-    /// The full ID of the container that owns its network, if that is another one.
+    /// The full ID of the container whose network namespace this one shares
+    /// (`--network container:ID`), if any.
     pub fn network_owner(&self) -> Option<&str> {
         let mode = self.host_config.as_ref()?.network_mode.as_deref()?;
         mode.strip_prefix("container:")
@@ -335,7 +339,7 @@ impl Container {
         }
     }
 
-    /// Its networks, by name; the address is `None` where it has none of its own.
+    /// The names of the container's networks, each with its address there, if it has one.
     pub fn networks(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
         let networks = self.network_settings.iter();
         let networks = networks.flat_map(|settings| settings.networks.iter().flatten());
@@ -348,7 +352,7 @@ impl Container {
         })
     }
 
-    /// Its own addresses in all networks.
+    /// The container's own addresses in all networks.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.subnets().map(|(_, address)| address.addr())
     }
@@ -361,7 +365,8 @@ impl Container {
             .flat_map(NetworkSettings::subnets)
     }
 
-    /// Whether the address is in one of its networks, or one of them has a gateway for it.
+    /// Whether the container can reach `ip`: it is in one of the container's subnets, or a network
+    /// has a gateway for its IP family.
     pub fn has_route_to(&self, ip: IpAddr) -> bool {
         let attachments = self
             .network_settings
@@ -409,7 +414,7 @@ impl Container {
 }
 
 impl NetworkSettings {
-    /// The present addresses in all networks.
+    /// The container's current addresses in all networks.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.subnets().map(|(_, subnet)| subnet.addr())
     }
@@ -494,12 +499,12 @@ impl PublishedPort {
         self.private.unwrap_or_default()
     }
 
-    /// `tcp`, `udp`, or the name of another protocol.
+    /// The port's protocol, such as `tcp` or `udp`.
     pub fn kind(&self) -> &str {
         self.kind.as_deref().unwrap_or_default()
     }
 
-    /// The host address of its binding, as listed.
+    /// The host address at which the port is published, as listed.
     pub fn ip(&self) -> &str {
         self.ip.as_deref().unwrap_or_default()
     }
@@ -512,7 +517,7 @@ pub fn short_id(id: &str) -> &str {
         .map_or(id, |(end, _)| &id[..end])
 }
 
-/// A listing, with unreadable containers set aside.
+/// A decoded container list, with the containers that could not be decoded kept separately.
 #[derive(Debug, Default)]
 pub struct ContainerListing {
     pub containers: Vec<Container>,
@@ -522,7 +527,7 @@ pub struct ContainerListing {
 /// A listed container that could not be decoded.
 #[derive(Debug)]
 pub struct UndecodableContainer {
-    /// Its full ID, if at least that could be read.
+    /// The container's full ID, if at least that could be read.
     pub id: Option<String>,
     pub reason: String,
 }

@@ -15,7 +15,8 @@ use super::{
 /// Docker's default for the `interval` of a health check.
 const DEFAULT_HEALTHCHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A container, running or not. Times are in RFC 3339, with the year 1 for "never".
+/// The response to inspecting a container, running or not. Times are in RFC 3339, with the year 1
+/// for "never".
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ContainerInspect {
@@ -24,7 +25,7 @@ pub struct ContainerInspect {
     pub id: String,
     #[serde(default, deserialize_with = "or_default")]
     pub created: String,
-    /// ID of its image.
+    /// ID of the container's image.
     #[serde(default, deserialize_with = "or_default")]
     pub image: String,
     /// Number of restarts by the Docker daemon.
@@ -82,9 +83,9 @@ struct HealthResult {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Config {
-    /// The reference with which the container was created.
+    /// The image reference with which the container was created.
     pub image: Option<String>,
-    /// The variables, as `NAME=value`. They may be secrets.
+    /// The environment variables, as `NAME=value`. They may be secrets.
     #[serde(default, deserialize_with = "texts")]
     pub env: Vec<String>,
     #[serde(default, deserialize_with = "texts")]
@@ -120,7 +121,7 @@ pub(super) struct HostPort {
 }
 
 impl ContainerInspect {
-    /// Its name, without the slash.
+    /// The container's name, without the leading slash.
     pub fn name(&self) -> &str {
         self.name
             .as_deref()
@@ -132,7 +133,7 @@ impl ContainerInspect {
         ContainerMount::parse_list(&self.mounts)
     }
 
-    /// The ports that its settings or its image expose, such as `80/tcp`.
+    /// The ports that the container's settings or its image expose, such as `80/tcp`.
     pub fn exposed_ports(&self) -> impl Iterator<Item = &str> {
         self.config.exposed_ports.keys().map(String::as_str)
     }
@@ -168,7 +169,7 @@ impl Health {
 }
 
 impl Config {
-    /// The time between two runs of its health check, if it has one.
+    /// The interval of the container's health check; Docker's default of 30 s if none is set.
     pub fn check_interval(&self) -> Duration {
         let nanos = self.healthcheck["Interval"]
             .as_u64()

@@ -15,7 +15,7 @@ pub const PLACEMENT_VOLUME_PREFIX: &str = "sidecar-choice-";
 /// An event of the Docker daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineEvent {
-    /// Its meaning for discovery.
+    /// What the event means for service discovery.
     pub action: EventAction,
     /// Time of the event by the Docker daemon's clock, in nanoseconds since the epoch.
     pub at: Option<i64>,
@@ -27,9 +27,9 @@ pub struct EngineEvent {
 pub enum EventAction {
     /// A container was created, which may publish ports when it starts.
     Created {
-        /// Its full ID.
+        /// The container's full ID.
         id: String,
-        /// The ServicePorts in its labels.
+        /// The ServicePorts in the container's labels.
         service_ports: BTreeSet<u16>,
     },
     /// A container was started, possibly with new ports.
@@ -40,16 +40,16 @@ pub enum EventAction {
     Removed(String),
     /// A container exited with an error.
     Failed {
-        /// Its full ID.
+        /// The container's full ID.
         id: String,
         /// The exit code; never 0.
         exit_code: i64,
-        /// Its name, if the event contains it.
+        /// The container's name, if the event contains it.
         name: Option<String>,
     },
     /// A container received a signal, which may stop it.
     Signalled {
-        /// Its full ID.
+        /// The container's full ID.
         id: String,
         /// The signal, if the event contains it.
         signal: Option<u8>,
@@ -68,7 +68,8 @@ pub enum EventAction {
     OutOfMemory(String),
     /// The daemon reloaded its configuration.
     Reloaded,
-    /// A volume that holds a placement of `sidecar compose` was created or removed.
+    /// A volume in which `sidecar compose` stores this host's assigned services was created or
+    /// removed.
     PlacementChanged,
     /// Any other event, which changes no running container.
     Other,
@@ -86,9 +87,9 @@ struct RawEvent {
     actor: Option<RawActor>,
     #[serde(rename = "timeNano")]
     at: Option<i64>,
-    /// `Action`, from daemons before API 1.22.
+    /// The event's action, sent instead of `Action` by daemons before API 1.22.
     status: Option<String>,
-    /// `Actor.ID`, from daemons before API 1.22.
+    /// The container's ID, sent instead of `Actor.ID` by daemons before API 1.22.
     id: Option<String>,
 }
 

@@ -8,7 +8,7 @@ pub struct Exec {
     pub command: Vec<String>,
     pub user: String,
     pub directory: String,
-    /// Further variables, as `NAME=value`.
+    /// Additional environment variables, as `NAME=value`.
     pub environment: Vec<String>,
     pub is_privileged: bool,
 }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-/// The host addresses of a binding.
+/// The host addresses on which a published port listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostAddress {
     /// All addresses of both families. Podman lists no address for them.

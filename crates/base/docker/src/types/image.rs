@@ -11,7 +11,7 @@ pub struct Image {
     #[serde(default)]
     pub id: String,
     repo_tags: Option<Vec<String>>,
-    /// `REPOSITORY@DIGEST` for each registry that has it.
+    /// The image's digests, as `REPOSITORY@DIGEST`, one for each registry that has the image.
     pub repo_digests: Option<Vec<String>>,
     config: Option<Config>,
 }
@@ -22,7 +22,7 @@ impl Image {
         self.config.as_ref()?.label(name)
     }
 
-    /// The variables of an inspected image, as `NAME=value`.
+    /// The environment variables of an inspected image, as `NAME=value`.
     pub fn environment(&self) -> &[String] {
         self.config.as_ref().map_or(&[], |config| &config.env)
     }

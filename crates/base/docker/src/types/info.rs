@@ -44,7 +44,7 @@ impl DaemonInfo {
         values.into_iter().map_while(|value| value).collect()
     }
 
-    /// Whether it has the containerd image store.
+    /// Whether the daemon uses the containerd image store.
     pub fn has_containerd_store(&self) -> bool {
         let mut words = self.driver_status.iter().flatten().flatten();
         words.any(|word| word.starts_with("io.containerd.snapshotter"))

@@ -27,7 +27,7 @@ pub struct ContainerDetails {
     pub stop_timeout: Option<i64>,
     /// Result of the Docker health check, if the container has one.
     pub health: Option<EngineHealth>,
-    /// The image reference with which it was created.
+    /// The image reference with which the container was created.
     pub image: Option<String>,
     /// The ports that the container publishes on fixed host ports, even while it is not running.
     pub port_bindings: Vec<PortBinding>,
@@ -47,7 +47,7 @@ pub struct ContainerDetails {
     pub process: Option<u32>,
     /// The value of `--network`; empty if it is unknown.
     pub network_mode: String,
-    /// Its own addresses in all networks.
+    /// The container's own addresses in all networks.
     pub addresses: Vec<IpAddr>,
     /// Path of the container's `/etc/resolv.conf` on the daemon's host.
     pub resolv_conf: PathBuf,

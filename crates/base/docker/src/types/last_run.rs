@@ -14,9 +14,9 @@ const USEFUL_RUN_TIME_MIN: Duration = Duration::from_secs(1);
 pub struct LastRun {
     pub exit_code: Option<i64>,
     pub duration: Option<Duration>,
-    /// Whether the kernel killed one of its processes for lack of memory.
+    /// Whether the kernel killed one of the container's processes for lack of memory.
     pub is_out_of_memory: bool,
-    /// Whether it was sent a signal through Docker, as by `docker stop`.
+    /// Whether the container was sent a signal through Docker, as by `docker stop`.
     pub was_signalled: bool,
 }
 
@@ -30,7 +30,7 @@ pub struct RunTracker {
 }
 
 impl RunTracker {
-    /// Returns whether the event ends a run.
+    /// Applies one of the container's events, and returns whether it ends a run.
     pub fn apply(&mut self, event: &EngineEvent) -> bool {
         match event.action {
             EventAction::Started(_) => {

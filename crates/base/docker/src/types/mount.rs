@@ -12,7 +12,7 @@ const VOLUME_ID_DIGITS: usize = 64;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct ContainerMount {
-    /// `volume`, `bind` or `tmpfs`.
+    /// The mount's type: `volume`, `bind` or `tmpfs`.
     #[serde(rename = "Type")]
     pub kind: String,
     /// Name of a volume.
@@ -21,7 +21,7 @@ pub struct ContainerMount {
     pub source: String,
     /// Path in the container.
     pub destination: String,
-    /// Whether the container may write to it.
+    /// Whether the container may write to the mount.
     #[serde(rename = "RW")]
     pub is_writable: bool,
 }
@@ -35,18 +35,18 @@ impl ContainerMount {
             .collect()
     }
 
-    /// Whether it is a volume that the user has not named.
+    /// Whether this is a volume that the user has not named.
     pub fn is_anonymous(&self) -> bool {
         is_anonymous_volume(&self.name)
     }
 
-    /// Whether it is a volume in which the container may store data.
+    /// Whether this is a volume in which the container may store data.
     pub fn is_data_volume(&self) -> bool {
         let is_scratch = self.is_anonymous() && is_scratch_path(&self.destination);
         self.kind == "volume" && self.is_writable && !is_scratch
     }
 
-    /// Whether it is a path of the host to which the container may write.
+    /// Whether this is a bind mount to which the container may write.
     pub fn is_writable_bind(&self) -> bool {
         self.kind == "bind" && self.is_writable
     }

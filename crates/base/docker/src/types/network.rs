@@ -66,8 +66,8 @@ impl Network {
         self.labels.as_ref()?.get(name)?.as_deref()
     }
 
-    /// Whether it has the gateway mode `routed` of Docker 27 and later for the family of this
-    /// address.
+    /// Whether the network's gateway mode is `routed` (Docker 27 and later) for the IP family of
+    /// `ip`.
     pub fn has_routed_gateway_mode(&self, ip: IpAddr) -> bool {
         let version = if ip.is_ipv4() { 4 } else { 6 };
         let option = format!("com.docker.network.bridge.gateway_mode_ipv{version}");
@@ -78,7 +78,7 @@ impl Network {
         mode.is_some_and(|mode| mode == "routed")
     }
 
-    /// Its subnets, such as `172.17.0.0/16`.
+    /// The network's subnets, such as `172.17.0.0/16`.
     pub fn subnets(&self) -> impl Iterator<Item = &str> {
         self.pools().filter_map(|pool| pool.subnet.as_deref())
     }

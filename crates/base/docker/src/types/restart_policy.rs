@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct RestartPolicy {
-    /// `no`, `always`, `unless-stopped` or `on-failure`.
+    /// The policy's name: `no`, `always`, `unless-stopped` or `on-failure`.
     pub name: String,
-    /// For `on-failure`; 0 means no limit.
+    /// Maximum number of restarts under `on-failure`; 0 means no limit.
     pub maximum_retry_count: u64,
 }
 

@@ -14,7 +14,7 @@ pub enum ContainerState {
     /// The container has exited, and Docker will restart it.
     Restarting,
     Exited,
-    /// Such as `dead`, `removing`, or `stopping` of Podman.
+    /// Any other state, such as `dead`, `removing`, or Podman's `stopping`.
     Other(String),
     /// The API reported no state.
     #[default]

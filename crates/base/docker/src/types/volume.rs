@@ -18,7 +18,7 @@ pub struct Volume {
     pub name: String,
     /// Creation time, in RFC 3339.
     pub created_at: Option<String>,
-    /// Its directory on the Docker daemon's host.
+    /// The volume's directory on the Docker daemon's host.
     pub mountpoint: Option<String>,
     driver: Option<String>,
     options: Option<Labels>,
