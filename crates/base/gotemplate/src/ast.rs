@@ -63,14 +63,14 @@ pub(crate) struct Pipeline {
     pub(crate) variables: Vec<String>,
     /// Whether the variables are assigned (`=`) rather than declared (`:=`).
     pub(crate) assigns: bool,
-    /// Never empty.
+    /// The pipeline's commands, in order; never empty.
     pub(crate) commands: Vec<Command>,
     pub(crate) span: Span,
 }
 
 #[derive(Debug)]
 pub(crate) struct Command {
-    /// Never empty; the first operand is the function or the value itself.
+    /// The command's operands; never empty. The first is the function or the value itself.
     pub(crate) operands: Vec<Operand>,
     pub(crate) span: Span,
 }
@@ -88,12 +88,12 @@ pub(crate) enum Expression {
     Bool(bool),
     Number(Number),
     String(Arc<str>),
-    /// `.A.B`: never empty.
+    /// A field chain on the dot, such as `.A.B`; the list is never empty.
     Field(Vec<String>),
-    /// `$x.A.B`: the name with its dollar, and the fields.
+    /// A variable with optional fields, such as `$x.A.B`. The name includes the `$`.
     Variable(String, Vec<String>),
     Function(String),
     Pipeline(Box<Pipeline>),
-    /// `(pipeline).A.B` or `function.A.B`: fields never empty.
+    /// Fields of a result, as in `(pipeline).A.B` or `function.A.B`; the list is never empty.
     Chain(Box<Operand>, Vec<String>),
 }

@@ -96,7 +96,7 @@ fn escape_arguments(
     capture_output(|output| escape(plain.as_str().unwrap_or_default(), output))
 }
 
-/// Output of an action without a value.
+/// The text that an action prints if its value is nil.
 pub(crate) const NO_VALUE_TEXT: &str = "<no value>";
 
 fn builtin_len(value: &Value) -> Result<Value, String> {

@@ -11,7 +11,7 @@ pub enum ParseError {
         template: String,
         /// Line of the source, from 1.
         line: u32,
-        /// Cause.
+        /// Description of the error.
         message: String,
     },
     /// The source is longer than [`SOURCE_BYTES_MAX`](crate::SOURCE_BYTES_MAX).
@@ -21,7 +21,7 @@ pub enum ParseError {
         template: String,
         /// Size of the source.
         size_bytes: usize,
-        /// The limit.
+        /// The maximum allowed size.
         limit_bytes: usize,
     },
 }
@@ -36,7 +36,7 @@ pub enum ExecError {
     Evaluation {
         /// Position of the expression.
         location: String,
-        /// Cause.
+        /// Description of the error.
         message: String,
     },
     /// The execution exceeded a limit. With other data it may succeed.
@@ -52,14 +52,14 @@ pub enum ExecError {
 /// Limit on the execution of a template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExecLimit {
-    /// [`OUTPUT_BYTES_MAX`](crate::OUTPUT_BYTES_MAX), for the whole output or for one intermediate
-    /// string.
+    /// The output, or an intermediate string, is longer than
+    /// [`OUTPUT_BYTES_MAX`](crate::OUTPUT_BYTES_MAX).
     #[error("output exceeds {} bytes", crate::OUTPUT_BYTES_MAX)]
     Output,
-    /// [`EXEC_STEPS_MAX`](crate::EXEC_STEPS_MAX).
+    /// The execution took more than [`EXEC_STEPS_MAX`](crate::EXEC_STEPS_MAX) steps.
     #[error("execution exceeds {} steps", crate::EXEC_STEPS_MAX)]
     Steps,
-    /// [`NESTING_DEPTH_MAX`](crate::NESTING_DEPTH_MAX).
+    /// The execution is nested deeper than [`NESTING_DEPTH_MAX`](crate::NESTING_DEPTH_MAX).
     #[error("nesting exceeds {} levels", crate::NESTING_DEPTH_MAX)]
     Depth,
 }

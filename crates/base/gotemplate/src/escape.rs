@@ -50,7 +50,8 @@ pub(crate) fn escape_url_query(text: &str, output: &mut Output) {
     }
 }
 
-/// Returns `text` as a Go literal between `quote`s. With `ascii`, all other characters are escaped.
+/// Returns `text` as a Go literal between `quote`s. With `ascii`, non-ASCII characters are escaped
+/// too.
 pub(crate) fn quote(text: &str, quote: char, ascii: bool) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push(quote);

@@ -12,7 +12,7 @@ use crate::printf;
 use crate::value::Value;
 use crate::{EXEC_STEPS_MAX, NESTING_DEPTH_MAX, OUTPUT_BYTES_MAX, Template};
 
-/// Bytes of text that count as one step.
+/// Number of bytes of text that count as one step towards the execution limit.
 const BYTES_PER_STEP: usize = 16;
 
 pub(crate) type ExecResult<T> = Result<T, ExecError>;
@@ -272,7 +272,8 @@ impl<'t> Executor<'t, '_> {
         Ok(flow)
     }
 
-    /// Runs one iteration of a loop. The variables of the loop itself are those below `inner`.
+    /// Runs one iteration of a loop. `inner` is the number of variables in scope before the body;
+    /// those that the body declares are dropped afterwards.
     fn exec_iteration(
         &mut self,
         range: &'t Range,

@@ -25,7 +25,7 @@ pub(crate) fn format(number: f64, verb: char, precision: Option<usize>) -> Strin
     }
 }
 
-/// `d.ddde±dd`, with at least two digits of exponent.
+/// Formats as `%e` does: `d.ddde±dd`, with at least two digits of exponent.
 fn format_scientific(number: f64, precision: Option<usize>) -> String {
     let (mut mantissa, exponent) = mantissa_and_exponent(number, precision);
     if let Some(precision) = precision
@@ -48,7 +48,8 @@ fn mantissa_and_exponent(number: f64, precision: Option<usize>) -> (String, i32)
     }
 }
 
-/// `%e` for large and small exponents, `%f` for the rest, without trailing zeros.
+/// Formats as `%g` does: `%e` for large and small exponents, `%f` for the rest, without trailing
+/// zeros.
 fn format_general(number: f64, precision: Option<usize>) -> String {
     let precision = precision.map(|precision| precision.max(1));
     let (mantissa, exponent) =

@@ -23,9 +23,9 @@ pub(crate) enum TokenKind {
     /// A printable character that has no meaning in the language.
     Sign,
     Dot,
-    /// `.Name`, including the dot.
+    /// A field such as `.Name`, including the dot.
     Field,
-    /// `$` or `$name`, including the dollar sign.
+    /// A variable, `$` or `$name`, including the dollar sign.
     Variable,
     Identifier,
     Bool,
@@ -73,7 +73,7 @@ const LEFT_DELIMITER: &str = "{{";
 const RIGHT_DELIMITER: &str = "}}";
 const COMMENT_START: &str = "/*";
 const COMMENT_END: &str = "*/";
-/// A trim marker is a minus and the white space that separates it.
+/// Length of a trim marker, as in `{{- `: a minus and one white space character.
 const TRIM_MARKER_BYTES: usize = 2;
 
 /// Tokenizes `source`, which must be shorter than 4 GiB (the caller's size limit is far below).

@@ -11,7 +11,8 @@ pub(crate) struct Number {
     /// The value as an integer, if it is integral and fits.
     pub(crate) integer: Option<i64>,
     pub(crate) float: f64,
-    /// Written as a floating-point number, so its default type is float.
+    /// Whether the literal was written as a floating-point number, which makes float its default
+    /// type.
     pub(crate) written_as_float: bool,
 }
 
@@ -59,7 +60,7 @@ pub(crate) fn parse_number(text: &str) -> Result<Number, String> {
     Ok(integer.into())
 }
 
-/// Returns the digits of an integer in lower case, and the radix that its prefix selects.
+/// Splits a lower-case integer literal into its digits and the radix that its prefix selects.
 pub fn split_radix(lower: &str) -> (&str, u32) {
     match lower.as_bytes() {
         [b'0', b'x', ..] => (&lower[2..], 16),

@@ -58,7 +58,7 @@ pub(crate) struct Parser<'s> {
     templates: HashMap<String, NodeList>,
 }
 
-/// End of a list of nodes.
+/// The keyword that ends a list of nodes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Terminator {
     End,

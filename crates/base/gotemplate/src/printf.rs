@@ -51,7 +51,7 @@ pub(crate) fn println(arguments: &[Value], output: &mut Output) {
     output.push('\n');
 }
 
-/// `fmt.Sprintf`.
+/// Formats the arguments as Go's `fmt.Sprintf` does.
 pub(crate) fn printf(format: &str, arguments: &[Value], output: &mut Output) {
     let mut printer = PrintfState {
         format,

@@ -18,7 +18,8 @@ impl fmt::Display for Time {
 /// An element of a layout, and the text that it stands for.
 type LayoutElement = (&'static str, fn(Time) -> String);
 
-/// All elements but fractions. Longer ones precede their own prefixes.
+/// All elements of Go's time layouts except fractional seconds. Longer ones precede their own
+/// prefixes.
 const LAYOUT_ELEMENTS: [LayoutElement; 34] = [
     ("January", |time| time.month_name().to_owned()),
     ("Jan", |time| format!("{:.3}", time.month_name())),
@@ -140,7 +141,7 @@ fn am_or_pm(time: Time) -> &'static str {
     }
 }
 
-/// The sign of the offset, and the first `count` of its hours, minutes and seconds.
+/// Formats the UTC offset: its sign, and the first `count` of its hours, minutes and seconds.
 fn format_utc_offset(time: Time, count: usize, separator: &str) -> String {
     let sign = if time.offset_seconds() < 0 { '-' } else { '+' };
     let seconds = time.offset_seconds().unsigned_abs();

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use crate::time::{Duration, Time};
 
-/// A value; cheap to clone.
+/// A value in a template; cheap to clone.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub enum Value {
