@@ -5,7 +5,7 @@ use std::fmt;
 /// A version, which is displayed as `0.4.0 (364ea732)`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Version<'a> {
-    /// Number of the release.
+    /// The release number, such as `0.4.0`.
     pub number: &'a str,
     /// Abbreviated commit hash; empty if unknown.
     pub commit: &'a str,

@@ -18,7 +18,7 @@ use crate::{
 /// Maximum size of a secret file, in bytes. It allows a few comment lines per secret.
 pub const SECRET_FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// The text of a file.
+/// Reads the text of a secret file.
 ///
 /// # Errors
 /// As [`user_file::read`].

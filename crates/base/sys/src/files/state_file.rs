@@ -41,7 +41,7 @@ use crate::{
     task::run_blocking_work,
 };
 
-/// Created to test whether the directory is writable.
+/// Name of a temporary file that is created to test whether the directory is writable.
 const WRITE_TEST_FILE_NAME: &str = "write-test";
 /// Backoff for retrying failed writes.
 const WRITE_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
@@ -49,7 +49,7 @@ const WRITE_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Durati
 /// Definition of one file in the state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StateFile {
-    /// Name in the directory.
+    /// The file's name in the state directory.
     pub name: &'static str,
     /// Version of the format that this agent writes, and the latest that it reads.
     pub version: u32,
@@ -208,7 +208,7 @@ struct StateDirectoryInner {
     path: PathBuf,
     /// Whether the directory was writable at the start.
     was_writable: bool,
-    /// Locked while files are written.
+    /// Contents that are not on disk yet. The mutex is held while files are written.
     pending: Mutex<PendingWrites>,
     failed: Notify,
 }

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 ///
 /// # Errors
 /// When it cannot be read; with the kind [`io::ErrorKind::InvalidData`] when it is larger than
-/// `bytes_max` or no text.
+/// `bytes_max` or is not text.
 pub fn read(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
     read_with(decode, path, bytes_max)
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// Format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogFormat {
-    /// `time="…" level=info msg="…"`.
+    /// logfmt text, such as `time="…" level=info msg="…"`.
     Text,
     /// One JSON object per line.
     Json,

@@ -9,7 +9,7 @@ use std::{
 /// bounded memory and at worst some repeated lines.
 const TRACKED_KEYS_MAX: usize = 1024;
 
-/// Allows each key once per period.
+/// Rate limiter that lets each kind of log message, identified by a key, through once per period.
 #[derive(Debug)]
 pub struct LogLimiter {
     every: Duration,
@@ -17,7 +17,7 @@ pub struct LogLimiter {
 }
 
 impl LogLimiter {
-    /// Allows each key once per `every`.
+    /// Creates a limiter that allows each key once per `every`.
     pub fn new(every: Duration) -> Self {
         Self {
             every,

@@ -2,12 +2,12 @@
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
-/// Log lines that this process has dropped.
+/// Number of log lines that this process has dropped.
 pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
 /// Number of panics in this process. Most terminate only one task.
 pub static PANIC_COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// Memory in bytes.
+/// Memory usage of this process, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryUsage {
     /// Resident memory.

@@ -16,7 +16,8 @@ use tokio::{
 
 use crate::subprocess::{oom_score, reaper::ProcessReaper};
 
-/// Variables of the agent with secret values, which are never shown and never passed to commands.
+/// Environment variables of the agent with secret values, which are never shown and never passed to
+/// commands.
 pub const SECRET_VARIABLES: &[&str] = &["SIDECAR_JOIN", "SIDECAR_GOSSIP_KEY", "SIDECAR_API_TOKEN"];
 
 /// Maximum length of a program's output that is kept, in bytes; the rest is read and dropped.
@@ -49,7 +50,7 @@ pub enum CommandError {
     Timeout {
         /// The first word of the command line.
         program: String,
-        /// The timeout.
+        /// The timeout that was exceeded.
         limit: Duration,
         /// Beginning of standard output and standard error.
         output: String,

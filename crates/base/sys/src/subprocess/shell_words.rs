@@ -14,9 +14,9 @@ pub enum SplitError {
          \\{quote} for a literal one"
     )]
     UnclosedQuote {
-        /// `'` or `"`.
+        /// The quote character: `'` or `"`.
         quote: char,
-        /// Its position, from 1.
+        /// Position of the opening quote in characters, from 1.
         position: usize,
     },
     /// The last character is a backslash that quotes nothing.
@@ -100,7 +100,7 @@ fn parse_words(line: &str) -> Result<Vec<ShellWord>, SplitError> {
                 word.is_quoted = true;
             }
             '\\' => match chars.next() {
-                // A continued line.
+                // A backslash before a newline continues the line.
                 Some((_, '\n')) => {}
                 Some((_, plain)) => {
                     let word = word.get_or_insert_default();

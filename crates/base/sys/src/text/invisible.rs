@@ -11,7 +11,7 @@ use problem::printable::is_format_char;
 /// An invisible character in a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvisibleChar {
-    /// Its position in characters, from 1.
+    /// Position in the text, in characters from 1.
     pub position: usize,
     /// The character.
     pub char: char,
