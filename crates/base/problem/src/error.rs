@@ -39,7 +39,8 @@ impl From<Exit> for u8 {
     }
 }
 
-/// Converts an exit code received from another host. Unknown codes become a generic failure.
+/// Converts an exit code received from another host. Zero and unknown codes become a generic
+/// failure.
 impl From<u8> for Exit {
     fn from(code: u8) -> Self {
         match code {

@@ -24,15 +24,16 @@ pub enum Mark {
 pub struct Finding {
     /// Subject of the step; a stable identifier, for programs.
     pub step: String,
-    /// Its result.
+    /// Whether the step passed, has a warning, or failed.
     pub state: Mark,
     /// Description of the result.
     pub what: String,
     /// Cause of the result.
     pub cause: Option<String>,
-    /// Remedy. It ends with the command, if there is one.
+    /// How to fix the problem. The text ends with the command, if there is one.
     pub fix: Option<String>,
-    /// The command alone: a line for a shell, or `NAME=value` for a setting of the agent.
+    /// The command from `fix` on its own: a line for a shell, or `NAME=value` for a setting of the
+    /// agent.
     pub command: Option<String>,
     /// Machine-readable code of the step's problem. Not serialised.
     #[serde(skip)]

@@ -111,7 +111,7 @@ impl Problem {
         self
     }
 
-    /// Sets the subject.
+    /// Sets the subject: the affected container, seed, peer, port or file.
     #[must_use]
     pub fn about(mut self, subject: impl ToString) -> Self {
         self.subject = subject.to_string();
@@ -140,7 +140,7 @@ impl Problem {
         self
     }
 
-    /// Sets the code.
+    /// Sets the machine-readable code.
     #[must_use]
     pub fn with_code(mut self, code: Code) -> Self {
         self.code = Some(code);
