@@ -41,7 +41,8 @@ use super::{Agent, join_state::JoinState, writer::WriterHandle};
 /// Delay before the next attempt to bind a busy port.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Data sources of the API, and the receivers of its commands.
+/// Everything that the API needs from other components: its data sources, and the channels on which
+/// it sends commands.
 pub(super) struct ApiInputs {
     pub(super) views_rx: watch::Receiver<Arc<View>>,
     pub(super) gossip: memberlist::Handle,
@@ -187,7 +188,7 @@ impl Agent {
         })
     }
 
-    /// Access rules of the API. They follow changes of the token file.
+    /// Builds the API's access rules. The token file, if any, is reloaded when it changes.
     fn api_access_rules(&self) -> AccessPolicy {
         let api = &self.config.api;
         let tokens_rx = match &api.tokens {

@@ -18,7 +18,8 @@ impl Agent {
         ApiAlias::new(self.config.http_bind, self.config.gossip_bind.port())
     }
 
-    /// Starts the task that passes views on to the data planes.
+    /// Starts the task that copies each view for the data planes, with the API's address replaced
+    /// by its loopback alias.
     pub(super) fn start_plane_views(
         &self,
         views_rx: &watch::Receiver<Arc<View>>,

@@ -145,8 +145,8 @@ impl Agent {
         };
     }
 
-    /// Starts the xDS server. It runs beside any other data plane and by default, as in Go Sidecar.
-    /// `bind` is present if Envoy is the data plane.
+    /// Starts the xDS server for Envoy. As in Go Sidecar, it runs by default, whichever data plane
+    /// is in use. `bind` is present if Envoy is the data plane.
     fn start_xds(&self, planes: &PlaneRunner, bind: Option<IpAddr>) {
         let config = &self.config.envoy;
         let settings = envoy::Settings {
@@ -209,8 +209,8 @@ impl Agent {
         plane
     }
 
-    /// Takes over from the data planes of a previous agent with other settings, which serve this
-    /// host until routing begins. Cancels `proxy_ready` once the new ones serve.
+    /// Takes over from the proxies of a previous agent that had other settings. They keep serving
+    /// until this agent has routes. Cancels `proxy_ready` once the new proxies serve.
     fn start_handover(
         &self,
         planes: PlaneRunner,

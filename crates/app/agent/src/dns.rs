@@ -39,8 +39,8 @@ impl Agent {
         Some(status)
     }
 
-    /// Registers the zone with systemd-resolved until this host leaves. Only the services' bind
-    /// address, which the agent owns, may be assigned to a second interface.
+    /// Registers the DNS zone `sidecar` with systemd-resolved until this host leaves. Only the
+    /// services' bind address, which the agent owns, may be assigned to a second interface.
     #[cfg(target_os = "linux")]
     fn register_zone(&self, server: std::net::SocketAddr) {
         let ip = server.ip();

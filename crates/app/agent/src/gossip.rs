@@ -41,7 +41,7 @@ pub(super) struct Gossip {
     pub(super) clone_check: MachineCopyQuery,
     /// Responds to queries from other agents.
     pub(super) responder: Arc<QueryResponder>,
-    /// The keys, if this agent was started with a join token.
+    /// The store of gossip keys, if this agent was started with a join token.
     pub(super) keys: Option<Arc<KeyStore>>,
 }
 

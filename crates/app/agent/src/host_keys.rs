@@ -1,5 +1,5 @@
-//! Start-up of the keys: those of gossip, the host's key pair, and the connections in which agents
-//! exchange them.
+//! Loads the gossip keys and this host's key pair, and starts the tasks that exchange keys with
+//! other agents.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,7 @@ use super::Agent;
 /// by itself, but keeps their tunnel targets until this check.
 const GUEST_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The keys of a host that has a gossip key.
+/// This host's key pair and gossip key store. Exists only if gossip has a key.
 pub(super) struct HostKeys {
     /// This host's identity, including its key pair.
     pub(super) own: HostIdentity,

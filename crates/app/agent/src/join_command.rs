@@ -73,8 +73,8 @@ pub(super) struct PendingJoinLine {
 enum JoinDecision {
     /// This host is already in the join line's cluster.
     Keep,
-    /// Store the join line. There is no admission if the host stays in its cluster or is the first
-    /// host.
+    /// Store the join line and restart with it. The `Admission` is the new cluster's approval;
+    /// `None` if this host stays in its cluster or is the first host.
     Take(JoinToken, Box<PendingJoinLine>, Option<Admission>),
 }
 
@@ -394,7 +394,7 @@ impl JoinCommands {
 /// The hosts that a join line lists.
 struct JoinLineHosts {
     seeds: Seeds,
-    /// The addresses of other hosts.
+    /// The resolved addresses of the join line's seeds, without this host's own.
     addresses: BTreeMap<SocketAddr, Seed>,
     unresolved: Option<Problem>,
     has_this_host: bool,

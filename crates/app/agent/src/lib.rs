@@ -71,7 +71,7 @@ use self::{api::ApiInputs, join_command::JoinCommands};
 
 /// Timeout for announcing to peers that this host leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for stopping all tasks afterwards; longer than the drain deadline of the proxy.
+/// Timeout for all tasks to stop at shutdown; longer than the drain deadline of the proxy.
 const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// State that all components share, and the means to stop them.
@@ -80,7 +80,7 @@ struct Agent {
     version: Version<'static>,
     /// Advertised address, at which peers reach this host.
     advertise_tx: watch::Sender<IpAddr>,
-    /// Facts about this host on which its routes depend.
+    /// This host's addresses, ports, keys and containers, on which its routes depend.
     host_tx: watch::Sender<LocalHost>,
     /// The job containers of this host's Compose projects.
     jobs_tx: watch::Sender<Jobs>,
@@ -114,7 +114,7 @@ struct ComponentStatuses {
     cluster_tx: watch::Sender<ClusterStatus>,
 }
 
-/// A started agent.
+/// Handles to a started agent's gossip node and catalog writer, needed to stop it.
 struct RunningAgent {
     gossip: memberlist::Handle,
     commands_tx: mpsc::Sender<WriterCommand>,
@@ -202,7 +202,8 @@ async fn run_member(
     let stop = tokio::select! {
         stop = signals.wait_for_stop() => stop,
         config = renamed => {
-            // The old name leaves the cluster. The data plane stays, as in a restart.
+            // Leave the cluster under the old host name. The data plane keeps running, as in a
+            // restart.
             agent.stop(StopMode::Leave, running).await;
             return Ok(Some(config));
         }

@@ -15,7 +15,7 @@ use super::{Agent, gossip::Gossip};
 #[cfg(target_os = "linux")]
 mod socket;
 
-/// Capacity of the queue of requests. Lock containers wait while it is full.
+/// Capacity of the queue of lock requests. The containers that request locks wait while it is full.
 const LOCK_REQUEST_QUEUE_DEPTH: usize = 256;
 
 impl Agent {

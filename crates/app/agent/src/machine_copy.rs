@@ -72,8 +72,8 @@ impl Agent {
     }
 }
 
-/// Returns the gossip address of the possible original. A clone has the original's settings, and so
-/// the same port.
+/// Returns the gossip address of the host from which this machine may have been cloned. A clone has
+/// the original's settings, and so the same port.
 fn original_gossip_address(gossip: &Handle, stored: &StoredState) -> Option<SocketAddr> {
     Some(SocketAddr::new(
         stored.homes.origin.former_address?,

@@ -18,8 +18,8 @@ const ROUTE_APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Agent {
     /// Reports to the writer the catalog version that the data plane has applied, so that the
-    /// writer can confirm records to other hosts. Returns whether the data plane applies new routes
-    /// in time.
+    /// writer can confirm records to other hosts. Returns a channel that tells whether the data
+    /// plane applies new routes in time.
     pub(super) fn start_route_acks(
         &self,
         planes: &PlaneRunner,

@@ -18,8 +18,8 @@ use tracing::warn;
 
 use super::join_state::JoinState;
 
-/// Notifies systemd: `READY` after `proxy_ready`, a status line with the join state and the steps
-/// that `/ready` waits for, and watchdog pings while the writer behind `commands_tx` responds.
+/// Sends systemd `READY` after `proxy_ready`, a status line with the join state and the steps that
+/// `/ready` waits for, and watchdog pings while the writer behind `commands_tx` responds.
 pub(super) async fn run(
     proxy_ready: CancellationToken,
     awaited_rx: watch::Receiver<Vec<&'static str>>,

@@ -39,7 +39,7 @@ pub(super) struct WriterHandle {
     pub(super) hold_tx: mpsc::Sender<HoldRequest>,
     pub(super) routing_tx: mpsc::Sender<RoutingRequest>,
     pub(super) drains_written_rx: watch::Receiver<WriteStatus>,
-    /// Receives the routes that the data plane has applied.
+    /// Tells the writer which catalog version the data plane has applied.
     pub(super) routed_tx: watch::Sender<RoutedState>,
     pub(super) counters: Arc<Counters>,
     pub(super) departures: Departures,
