@@ -26,7 +26,7 @@ pub struct AddressSelector {
     /// Address from the settings; `None` to choose one.
     pub configured: Option<AdvertisedAddress>,
     seeds: Vec<Seed>,
-    /// Addresses of the seeds, and the time of their lookup.
+    /// IP addresses of the seeds, as last resolved.
     resolved: Vec<IpAddr>,
     resolved_at: Option<Instant>,
     resolver: Resolver,

@@ -69,91 +69,100 @@ const VARIABLE_PREFIX: &str = "SIDECAR_";
 /// Settings of the DNS server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsConfig {
-    /// `SIDECAR_DNS_BIND`; `None` disables the server.
+    /// Address on which the DNS server listens (`SIDECAR_DNS_BIND`); `None` disables the server.
     pub bind: Option<SocketAddr>,
-    /// `SIDECAR_DNS_TTL`, in seconds.
+    /// TTL of DNS answers (`SIDECAR_DNS_TTL`), in seconds.
     pub ttl: u32,
 }
 
-/// Configuration of the agent. Fields carry the meaning of the variable they are named after; see
-/// [`variables`].
+/// The agent's validated configuration. [`variables`] has the default and help text of each
+/// setting.
 #[derive(Clone)]
 pub struct Config {
-    /// `SIDECAR_SEEDS`.
+    /// Hosts to contact to join the cluster (`SIDECAR_SEEDS`).
     pub seeds: Vec<Seed>,
-    /// `SIDECAR_CLUSTER_NAME`.
+    /// Name of the cluster (`SIDECAR_CLUSTER_NAME`).
     pub cluster_name: String,
-    /// `SIDECAR_NODE_NAME`, or the hostname.
+    /// This host's name in the cluster (`SIDECAR_NODE_NAME`); the hostname by default.
     pub node_name: String,
-    /// `SIDECAR_ZONE` and `SIDECAR_REGION`.
+    /// This host's availability zone and region (`SIDECAR_ZONE`, `SIDECAR_REGION`).
     pub locality: Locality,
-    /// `SIDECAR_ADVERTISE_IP`; `None` to choose an address automatically.
+    /// Address at which other hosts reach this one (`SIDECAR_ADVERTISE_IP`); `None` to choose an
+    /// address automatically.
     pub advertise_ip: Option<IpAddr>,
-    /// `SIDECAR_EXCLUDE_IPS`.
+    /// Addresses that are never chosen automatically as the advertised address
+    /// (`SIDECAR_EXCLUDE_IPS`).
     pub exclude_ips: Vec<IpAddr>,
-    /// `SIDECAR_GOSSIP_BIND_IP` and `SIDECAR_BIND_PORT`.
+    /// Address and port on which gossip listens (`SIDECAR_GOSSIP_BIND_IP`, `SIDECAR_BIND_PORT`).
     pub gossip_bind: SocketAddr,
-    /// `SIDECAR_HTTP_BIND`.
+    /// Address on which the HTTP API and web UI listen (`SIDECAR_HTTP_BIND`).
     pub http_bind: SocketAddr,
-    /// `SIDECAR_API_TOKEN` and related variables.
+    /// Access control and TLS settings of the API (`SIDECAR_API_TOKEN` and related variables).
     pub api: ApiConfig,
-    /// `SIDECAR_STATE_DIR`; `None` to keep no state on disk.
+    /// Directory for state that survives restarts (`SIDECAR_STATE_DIR`); `None` to keep no state on
+    /// disk.
     pub state_dir: Option<PathBuf>,
-    /// `SIDECAR_BIND_IP`.
+    /// Well-known local address at which the proxy serves all ServicePorts (`SIDECAR_BIND_IP`).
     pub bind_ip: IpAddr,
-    /// `SIDECAR_PROXY`.
+    /// Which data plane carries the services' traffic (`SIDECAR_PROXY`).
     pub proxy: drivers::kinds::DataPlaneKind,
-    /// `SIDECAR_CGROUP`; `None` for the root cgroup.
+    /// The cgroup whose connections the kernel data plane balances (`SIDECAR_CGROUP`); `None` for
+    /// the root cgroup.
     pub control_group: Option<PathBuf>,
-    /// `SIDECAR_PROXY_THREADS`; `None` for one per processor.
+    /// Number of threads of the built-in proxy (`SIDECAR_PROXY_THREADS`); `None` for one per
+    /// processor.
     pub proxy_threads: Option<NonZeroUsize>,
-    /// `SIDECAR_PROXY_RESPONSE_TIMEOUT`; zero disables it.
+    /// How long the built-in proxy waits for response headers (`SIDECAR_PROXY_RESPONSE_TIMEOUT`);
+    /// zero disables it.
     pub proxy_response_timeout: Duration,
-    /// `SIDECAR_PROXY_ACCESS_LOG`.
+    /// File to which the built-in proxy logs HTTP requests (`SIDECAR_PROXY_ACCESS_LOG`).
     pub proxy_access_log: Option<PathBuf>,
-    /// `SIDECAR_PRIVATE_CLIENTS`.
+    /// Additional interfaces and networks whose clients may use private services
+    /// (`SIDECAR_PRIVATE_CLIENTS`).
     pub private_clients: Vec<proxy::client_acl::AllowedClient>,
-    /// `HAPROXY_CONFIG_FILE` and related variables.
+    /// Settings of the HAProxy data plane (`HAPROXY_CONFIG_FILE` and related variables).
     pub haproxy: drivers::haproxy::HaproxyConfig,
-    /// `ENVOY_USE_GRPC_API` and related variables.
+    /// Settings of the xDS server for Envoy (`ENVOY_USE_GRPC_API` and related variables).
     pub envoy: EnvoyConfig,
-    /// `SIDECAR_DNS_BIND` and related variables.
+    /// Settings of the DNS server (`SIDECAR_DNS_BIND` and related variables).
     pub dns: DnsConfig,
-    /// `SIDECAR_DISCOVERY`.
+    /// Sources in which this host's services are discovered (`SIDECAR_DISCOVERY`).
     pub discovery: Discovery,
-    /// `DOCKER_URL`.
+    /// Address of the Docker daemon (`DOCKER_URL`).
     pub docker: EngineEndpoint,
-    /// `SERVICES_NAMER` and related variables.
+    /// How a container's service name is determined (`SERVICES_NAMER` and related variables).
     pub docker_naming: ServiceNaming,
-    /// `SIDECAR_DOCKER_HOLD`; `None` for no limit.
+    /// How long instances are kept while the Docker daemon is unreachable (`SIDECAR_DOCKER_HOLD`);
+    /// `None` for no limit.
     pub docker_hold: Option<Duration>,
-    /// `K8S_KUBE_API_IP` and related variables.
+    /// Settings of Kubernetes discovery (`K8S_KUBE_API_IP` and related variables).
     pub kubernetes: KubernetesConfig,
-    /// `STATIC_CONFIG_FILE`.
+    /// File that lists the services that run without Docker (`STATIC_CONFIG_FILE`).
     pub static_file: PathBuf,
-    /// `LISTENERS_URLS`.
+    /// Webhook URLs that receive every service change (`LISTENERS_URLS`).
     pub listeners: Vec<String>,
-    /// `SIDECAR_LEAVE_ON_STOP`.
+    /// Whether SIGTERM and SIGINT make this host leave the cluster (`SIDECAR_LEAVE_ON_STOP`).
     pub leave_on_stop: bool,
-    /// `SIDECAR_DEFAULT_CHECK_ENDPOINT`.
+    /// Health check path for services that specify none (`SIDECAR_DEFAULT_CHECK_ENDPOINT`).
     pub default_check_endpoint: String,
-    /// `SIDECAR_GOSSIP_INTERVAL`.
+    /// Time between gossip rounds (`SIDECAR_GOSSIP_INTERVAL`).
     pub gossip_interval: Duration,
-    /// `SIDECAR_GOSSIP_MESSAGES`.
+    /// Maximum number of gossip packets to one host per round (`SIDECAR_GOSSIP_MESSAGES`).
     pub gossip_messages: usize,
-    /// `SIDECAR_PUSH_PULL_INTERVAL`.
+    /// Time between full state exchanges with a random host (`SIDECAR_PUSH_PULL_INTERVAL`).
     pub push_pull_interval: Duration,
-    /// `SIDECAR_HANDOFF_QUEUE_DEPTH`.
+    /// Maximum number of received records that wait to be merged (`SIDECAR_HANDOFF_QUEUE_DEPTH`).
     pub handoff_queue_depth: usize,
-    /// `SIDECAR_GOSSIP_DELEGATE_VERSIONS`.
+    /// Minimum, maximum and current application protocol version announced in gossip
+    /// (`SIDECAR_GOSSIP_DELEGATE_VERSIONS`).
     pub delegate_versions: [u8; 3],
-    /// `SIDECAR_GOSSIP_KEY` and related variables.
+    /// Encryption and access settings of gossip (`SIDECAR_GOSSIP_KEY` and related variables).
     pub gossip_security: GossipSecurity,
-    /// `SIDECAR_STATS_ADDR`: host and port.
+    /// Host and port of the StatsD server that receives metrics (`SIDECAR_STATS_ADDR`).
     pub stats: Option<(String, u16)>,
-    /// `SIDECAR_LOGGING_LEVEL`.
+    /// Most verbose level that is logged (`SIDECAR_LOGGING_LEVEL`).
     pub log_level: tracing::Level,
-    /// `SIDECAR_LOGGING_FORMAT`.
+    /// Format of log lines, text or JSON (`SIDECAR_LOGGING_FORMAT`).
     pub log_format: LogFormat,
     /// All settings as given, with their origins, for printing.
     pub settings: Vec<Setting>,
@@ -204,7 +213,7 @@ pub struct ConfigError {
     pub name: String,
     /// The rejected value.
     pub value: String,
-    /// Expected format.
+    /// Description of the expected format.
     pub expected: String,
 }
 
@@ -233,9 +242,10 @@ impl ConfigError {
 /// What a configuration is resolved for, which determines whether a gossip key is required.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResolvePurpose {
-    /// To start an agent.
+    /// The configuration is for starting an agent, so private mode requires a gossip key.
     Agent,
-    /// For a command that does not have the gossip key, or is about to generate it.
+    /// The configuration is for a command that does not have the gossip key, or is about to
+    /// generate it.
     Keyless,
 }
 
@@ -358,8 +368,8 @@ impl Config {
         Err(reader.errors)
     }
 
-    /// Adds the content of the join token, the printed settings, and the warnings about valid
-    /// values.
+    /// Completes the configuration: adds the join token's seeds and cluster name, the list of
+    /// settings for printing, and the warnings.
     fn apply_derived_settings(&mut self, mut reader: Reader<'_>) {
         if let GossipKeys::Token(token) = &self.gossip_security.keys {
             for seed in seeds_of(token) {

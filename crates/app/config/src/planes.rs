@@ -29,17 +29,19 @@ const VARIABLES_IMPLYING_ENVOY: &[&str] = &[
 /// Settings of the xDS server for Envoy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnvoyConfig {
-    /// `ENVOY_USE_GRPC_API`.
+    /// Whether the xDS server runs (`ENVOY_USE_GRPC_API`).
     pub use_grpc_api: bool,
-    /// `ENVOY_GRPC_PORT`.
+    /// Port of the xDS server (`ENVOY_GRPC_PORT`).
     pub grpc_port: u16,
-    /// `ENVOY_BIND_IP`; `None` for the bind address of all data planes.
+    /// Address of Envoy's listeners (`ENVOY_BIND_IP`); `None` for the bind address of all data
+    /// planes.
     pub bind_ip: Option<IpAddr>,
-    /// `ENVOY_USE_HOSTNAMES`.
+    /// Whether to resolve the endpoints' hostnames instead of using their announced addresses
+    /// (`ENVOY_USE_HOSTNAMES`).
     pub use_hostnames: bool,
-    /// `SIDECAR_ENVOY_SETTINGS_FILE`.
+    /// JSON file with the services' limits and timeouts (`SIDECAR_ENVOY_SETTINGS_FILE`).
     pub settings_file: Option<PathBuf>,
-    /// `SIDECAR_ENVOY_ADMIN`, `host:port`; `None` when empty.
+    /// Envoy's admin interface as `host:port` (`SIDECAR_ENVOY_ADMIN`); `None` when empty.
     pub admin: Option<String>,
 }
 

@@ -149,7 +149,7 @@ impl<'a> Reader<'a> {
         self.errors.push(error);
     }
 
-    /// Returns the record of a setting that has been read.
+    /// Returns the value and origin that [`Self::get`] recorded for a setting.
     pub(super) fn setting<T>(&mut self, row: &Row<T>) -> &mut Setting {
         let mut settings = self.settings.iter_mut();
         let setting = settings.find(|setting| setting.name == row.name());

@@ -13,17 +13,17 @@ pub struct Row<T> {
 /// Names, default and help of a setting.
 #[derive(Debug, Clone, Copy)]
 pub struct Variable {
-    /// Environment variable.
+    /// Name of the environment variable.
     pub name: &'static str,
     /// Older variable names that are tried, in order, if `name` is not set.
     pub fallbacks: &'static [&'static str],
-    /// Variable that `sidecar haproxy-api` reads instead of the others.
+    /// Variable that `sidecar haproxy-api` reads instead of `name` and `fallbacks`.
     pub companion: Option<&'static str>,
     /// Command line flag that overrides the variable.
     pub flag: Option<Flag>,
     /// Default value as text; empty for "none".
     pub default: &'static str,
-    /// One sentence for the help.
+    /// Description of the setting, for `sidecar help variables`.
     pub help: &'static str,
     /// Whether the value is a shell command: it keeps its quotes, and the API hides it, as it may
     /// have a password.
@@ -38,7 +38,7 @@ pub struct Flag {
     /// Position in `sidecar --help`.
     pub(super) position: u8,
     pub(super) short: Option<char>,
-    /// Name without dashes.
+    /// The flag's long name, without the leading dashes.
     pub long: &'static str,
     pub(super) argument: Argument,
     /// One short line for `sidecar --help`.

@@ -11,17 +11,18 @@ use super::{HIDDEN_PLACEHOLDER, Reader, row::Row, variables::*};
 /// Access control and TLS of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiConfig {
-    /// `SIDECAR_API_TOKEN` or `SIDECAR_API_TOKEN_FILE`.
+    /// Bearer tokens that the API accepts (`SIDECAR_API_TOKEN` or `SIDECAR_API_TOKEN_FILE`).
     pub tokens: TokenSource,
-    /// `SIDECAR_API_TOKEN_READS`.
+    /// Whether other hosts need a token even for read requests (`SIDECAR_API_TOKEN_READS`).
     pub token_reads: bool,
-    /// `SIDECAR_UI_DIR`.
+    /// Directory with files that replace those of the web UI (`SIDECAR_UI_DIR`).
     pub page: Option<PathBuf>,
-    /// `SIDECAR_PROFILER`.
+    /// Whether the CPU profiling endpoint is enabled (`SIDECAR_PROFILER`).
     pub profiler: bool,
-    /// `SIDECAR_API_HOSTS`, and this host's own names; `*.NAME` matches all subdomains.
+    /// Host names that the API accepts in requests: `SIDECAR_API_HOSTS` and this host's own names;
+    /// `*.NAME` matches all subdomains.
     pub names: Vec<String>,
-    /// `SIDECAR_API_TLS_CERT` and `SIDECAR_API_TLS_KEY`.
+    /// The API's TLS certificate and key files (`SIDECAR_API_TLS_CERT`, `SIDECAR_API_TLS_KEY`).
     pub tls: Option<TlsFiles>,
 }
 
@@ -29,17 +30,19 @@ pub struct ApiConfig {
 /// networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipSecurity {
-    /// `SIDECAR_JOIN`, `SIDECAR_GOSSIP_KEY` or `SIDECAR_GOSSIP_KEY_FILE`.
+    /// Source of the gossip keys (`SIDECAR_JOIN`, `SIDECAR_GOSSIP_KEY` or
+    /// `SIDECAR_GOSSIP_KEY_FILE`).
     pub keys: GossipKeys,
-    /// `SIDECAR_GOSSIP_VERIFY_INCOMING`.
+    /// Whether unencrypted incoming gossip is rejected (`SIDECAR_GOSSIP_VERIFY_INCOMING`).
     pub verify_incoming: bool,
-    /// `SIDECAR_GOSSIP_VERIFY_OUTGOING`.
+    /// Whether outgoing gossip is encrypted (`SIDECAR_GOSSIP_VERIFY_OUTGOING`).
     pub verify_outgoing: bool,
-    /// `SIDECAR_PRIVATE`, or without it the flag of the join token.
+    /// Whether all traffic between hosts goes through tunnels (`SIDECAR_PRIVATE`). Defaults to the
+    /// join token's flag.
     pub is_private: bool,
-    /// `SIDECAR_GOSSIP_LABEL`.
+    /// Label that every gossip message must carry (`SIDECAR_GOSSIP_LABEL`).
     pub label: String,
-    /// `SIDECAR_GOSSIP_ALLOW`; empty for all networks.
+    /// Networks from which gossip is accepted (`SIDECAR_GOSSIP_ALLOW`); empty for all networks.
     pub allow_from: Vec<Subnet>,
 }
 

@@ -23,9 +23,9 @@ use super::{
 pub const PROBLEM_CATEGORY: &str = "settings-file";
 /// The command that applies a changed file.
 pub const RESTART_COMMAND: &str = "sudo systemctl restart sidecar";
-/// Variables that give an agent a key.
+/// Variables that give an agent a gossip key.
 const GOSSIP_KEY_VARIABLES: [&str; 3] = [JOIN.name(), GOSSIP_KEY.name(), GOSSIP_KEY_FILE.name()];
-/// Maximum number of reported lines.
+/// Maximum number of problems reported about the settings files.
 const PROBLEMS_MAX: usize = 32;
 
 /// The environment variables of the systemd service, and the errors in its files.
@@ -35,7 +35,7 @@ pub struct ServiceSettings {
     variables: BTreeMap<String, String>,
     /// File and line of the variables that are not from the unit.
     places: BTreeMap<String, String>,
-    /// Problems with lines that have no effect, apart from those that set a key.
+    /// Problems with lines that have no effect. Lines that set a gossip key are in `ignored_keys`.
     line_problems: Vec<Problem>,
     ignored_keys: Vec<IgnoredLine>,
 }
@@ -241,7 +241,7 @@ impl ServiceSettings {
         let (problem, has_key) = (line.to_problem(), self.effective_key_location().is_some());
         match line.reason {
             IgnoreReason::NoText(_) => None,
-            // An old key that is kept as a comment.
+            // Another line sets a key, so this is just an old key kept as a comment.
             IgnoreReason::Comment if has_key => None,
             // Only warn: the line that takes effect may be the right one.
             _ if has_key => Some(

@@ -15,7 +15,8 @@ use super::{
 pub type JoinLineReader<'a> = &'a dyn Fn(&Path) -> io::Result<Option<JoinToken>>;
 
 impl Config {
-    /// Like [`Self::resolve_for`], with the user's directories and the stored line.
+    /// Like [`Self::resolve_for`], but also applies a non-root user's default directories and the
+    /// join line stored in the state directory.
     pub fn resolve_with_join_line(
         purpose: ResolvePurpose,
         flags: &Flags,
@@ -71,7 +72,7 @@ impl Config {
         Ok(config)
     }
 
-    /// Names the file as the origin of the line, and of the settings that it implies.
+    /// Records `file` as the origin of the join line, and of the settings that it implies.
     fn attribute_to_stored_line(&mut self, file: &str) {
         let of_line = ValueOrigin::Variable(JOIN.name().to_owned());
         for setting in self

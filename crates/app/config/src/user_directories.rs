@@ -31,9 +31,9 @@ pub const ORIGIN_LABEL: &str = "default without root";
 /// The directories that replace the defaults. Those that are `None` replace nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UserDirectories {
-    /// For `SIDECAR_STATE_DIR`.
+    /// The state directory, in place of the default of `SIDECAR_STATE_DIR`.
     pub state: Option<PathBuf>,
-    /// For `SIDECAR_HAPROXY_DIR`.
+    /// HAProxy's runtime directory, in place of the default of `SIDECAR_HAPROXY_DIR`.
     pub haproxy: Option<PathBuf>,
     /// One warning for each directory that was rejected.
     pub warnings: Vec<String>,
@@ -51,9 +51,9 @@ struct CandidateDirectories {
 enum ReadableState {
     /// There is no state, or it belongs to another user's agent and its secrets are unreadable.
     Nothing,
-    /// The state of an agent without a join line.
+    /// The directory has readable state, but no join line or gossip keys.
     WithoutKeys,
-    /// A join line or gossip keys.
+    /// The directory has a readable join line or gossip keys.
     Keys,
 }
 
