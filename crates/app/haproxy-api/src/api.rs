@@ -26,14 +26,14 @@ use super::{
     source::STATE_BYTES_MAX,
 };
 
-/// State that requests read and change.
+/// State shared by the HTTP handlers.
 #[derive(Debug, Clone)]
 pub(super) struct Api {
     pub(super) mirror: Arc<Mutex<StateMirror>>,
     pub(super) reports: proxy::plane::Reports,
-    /// Notified when the mirror has changed.
+    /// Notified when the local copy of the agent's state has changed.
     pub(super) changes_tx: mpsc::Sender<()>,
-    /// Notified when the mirror may have missed a change.
+    /// Notified when the local copy may have missed a change, so that the state is fetched again.
     pub(super) refetch_tx: mpsc::Sender<()>,
 }
 

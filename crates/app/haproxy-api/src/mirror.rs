@@ -12,7 +12,7 @@ use sys::text::pluralize;
 
 use super::unpublished::UnpublishedPort;
 
-/// A decoded state document.
+/// An agent's catalog state, decoded from JSON, together with the original text.
 #[derive(Debug)]
 pub(super) struct DecodedState {
     text: String,
@@ -24,7 +24,7 @@ pub(super) struct DecodedState {
     pub(super) unreadable: usize,
 }
 
-/// Message that an agent posts to a listener.
+/// The webhook message that an agent posts: its whole state, and the instance that changed.
 #[derive(Debug)]
 pub(super) struct PostedState {
     pub(super) state: DecodedState,
@@ -59,7 +59,7 @@ pub(super) enum ApplyOutcome {
     Stale,
 }
 
-/// The newest state, if one has been received.
+/// Local copy of the newest catalog state received from the agent.
 #[derive(Debug)]
 pub(super) struct StateMirror {
     subscribed: BTreeSet<String>,

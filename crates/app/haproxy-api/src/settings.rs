@@ -94,7 +94,8 @@ pub struct HaproxyApiFlags {
     subscribe: Vec<String>,
 }
 
-/// Content of the file. Unknown keys are errors, since they would have no effect.
+/// Content of the TOML configuration file. Unknown keys are errors, since they would have no
+/// effect.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct ConfigFile {

@@ -29,10 +29,10 @@ const AGENT_SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Error of a fetch.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FetchError {
-    /// No response.
+    /// The HTTP request failed.
     #[error(transparent)]
     Http(#[from] HttpError),
-    /// An unexpected status code.
+    /// The agent responded with a status other than 200.
     #[error("{url} answers with status {status}")]
     Status { url: String, status: u16 },
     /// The agent does not know all running services yet.
@@ -49,10 +49,10 @@ pub(super) enum FetchError {
     Settling { healthy: usize, previous: usize },
 }
 
-/// Client for the states of one agent.
+/// HTTP client that fetches the catalog state from one agent.
 pub(super) struct StateClient {
     client: HttpClient,
-    /// URL of the state.
+    /// URL from which the state is fetched.
     url: String,
     /// When the agent started responding; `None` while it is unreachable.
     responding_since: Option<Instant>,
@@ -127,7 +127,7 @@ impl StateClient {
         }
     }
 
-    /// Repeats `fetch` until it succeeds.
+    /// Repeats [`Self::fetch`] with backoff until it succeeds.
     pub(super) async fn fetch_with_retry(
         &mut self,
         previous: impl Fn() -> Option<usize>,
