@@ -26,7 +26,8 @@ const FIRST_GOSSIP_PORT: u16 = 17946;
 const HTTP_PORT: u16 = 17777;
 /// Delay before a stopped process is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
-/// Time for the agents to leave the cluster.
+/// How long each child may take to exit after SIGTERM before it is killed. Agents leave the cluster
+/// in this time.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 /// ServicePorts of the two services.
 pub(super) const HELLO_SERVICE_PORT: u16 = 19500;
@@ -64,7 +65,7 @@ struct Process {
     title: String,
     command: Command,
     child: Child,
-    /// Time at which its exit was noticed.
+    /// Time at which the child's exit was noticed.
     ended: Option<Instant>,
 }
 
@@ -246,7 +247,7 @@ impl DemoProcesses {
 
     /// Returns the introduction, with a URL and commands to try. Every command works as printed.
     pub(super) fn introduction_text(&self) -> anyhow::Result<String> {
-        // The last process is the last agent.
+        // Agents are started last, so the last process is the agent that the text suggests killing.
         let pid = self.processes.last().map_or(0, Process::pid);
         let sidecar = sidecar_command()?;
         let directory = self.directory.display();

@@ -12,7 +12,8 @@ use catalog::Status;
 /// Instances by host and ID, with name and status.
 pub(super) type InstanceStatuses = BTreeMap<(String, String), (String, Status)>;
 
-/// View of one agent at one time; `None` if the agent no longer responds.
+/// The instances that one agent reports at one time; `seen` is `None` if the agent no longer
+/// responds.
 #[derive(Debug)]
 pub(super) struct AgentReport {
     pub(super) agent: usize,
@@ -28,7 +29,7 @@ struct PendingChange {
     first: Instant,
 }
 
-/// Compares the agents' views.
+/// Compares the agents' reports to measure how long each change takes to reach all of them.
 #[derive(Debug)]
 pub(super) struct PropagationObserver {
     names: Vec<String>,
@@ -36,7 +37,7 @@ pub(super) struct PropagationObserver {
     /// Whether every agent has responded once. Before that, "all agents" would mean the first one
     /// to start.
     complete: bool,
-    /// Last status that all agents agreed on.
+    /// The last status that all agents agreed on, by the instance's host and ID.
     agreed: HashMap<(String, String), Status>,
     pending: BTreeMap<(String, String), PendingChange>,
 }
@@ -53,7 +54,7 @@ impl PropagationObserver {
         }
     }
 
-    /// Records one view and returns the resulting lines.
+    /// Records one agent's report, and returns the lines to print.
     pub(super) fn record(
         &mut self,
         agent: usize,
