@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 
 use clap::{Command, builder::StyledStr};
 
-/// Commands by purpose. Each gets a line with its description.
+/// Headings of the help, each with the space-separated names of its commands. Each command gets a
+/// line with its description.
 const COMMAND_GROUPS: [(&str, &str); 4] = [
     ("Observe", "status services members top watch history"),
     ("Diagnose", "explain doctor"),

@@ -129,7 +129,7 @@ fn run_haproxy_api(flags: HaproxyApiFlags) -> anyhow::Result<()> {
     })
 }
 
-/// Runs a daemon on all processors. Signals are handled from the start.
+/// Runs a long-lived service on a multi-threaded runtime. Signals are handled from the start.
 fn run_until_signal<T: Future<Output = anyhow::Result<()>>>(
     start: impl FnOnce(Signals) -> anyhow::Result<T>,
 ) -> anyhow::Result<()> {
@@ -144,7 +144,7 @@ fn run_until_signal<T: Future<Output = anyhow::Result<()>>>(
     outcome
 }
 
-/// Runs a command on this thread.
+/// Runs a future to completion on a new single-threaded runtime.
 fn block_on<T>(task: impl Future<Output = T>) -> std::io::Result<T> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().build()?;
