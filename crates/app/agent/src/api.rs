@@ -13,7 +13,7 @@ use ::api::{
     api_tokens::{self, TokenSource, Tokens},
     explain::DockerSettings,
     http::{
-        self, AccessPolicy, Api, EventLog, HostListCache, JoinRequest, MemberCommands, Role,
+        self, AccessPolicy, Api, EventLog, HostListCache, JoinRequest, MemberCommands, ProcessRole,
         TlsTerminator,
     },
     local_status::LocalStatus,
@@ -43,18 +43,18 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Everything that the API needs from other components: its data sources, and the channels on which
 /// it sends commands.
-pub(super) struct ApiInputs {
+pub(super) struct ApiDependencies {
     pub(super) views_rx: watch::Receiver<Arc<View>>,
     pub(super) gossip: memberlist::Handle,
     pub(super) plane: ::api::schema::Plane,
     pub(super) reports: Reports,
-    pub(super) dns: Option<Arc<dns::SharedStatus>>,
+    pub(super) dns: Option<Arc<dns::SharedDnsStatus>>,
     pub(super) ready_rx: watch::Receiver<Vec<&'static str>>,
     pub(super) changes: Cursor<Change>,
     pub(super) history: ClusterHistory,
     pub(super) traffic: ClusterTraffic,
     pub(super) inventories: cluster_state::inventories::InventoryReader,
-    pub(super) problems: Arc<::api::cluster_problems::ProblemReader>,
+    pub(super) problems: Arc<::api::cluster_problems::ClusterProblemCollector>,
     pub(super) keys: Option<Arc<KeyStore>>,
     pub(super) state_directory: StateDirectory,
     pub(super) join_tx: mpsc::Sender<JoinRequest>,
@@ -85,7 +85,7 @@ impl Agent {
         awaited_rx
     }
 
-    fn start_metrics(&self, inputs: &ApiInputs, status: &LocalStatus) -> Arc<Metrics> {
+    fn start_metrics(&self, inputs: &ApiDependencies, status: &LocalStatus) -> Arc<Metrics> {
         let metrics = Arc::new(Metrics {
             views_rx: inputs.views_rx.clone(),
             gossip: inputs.gossip.clone(),
@@ -108,7 +108,7 @@ impl Agent {
     }
 
     /// Starts the API, and logs how the next host can join once the address of the API is known.
-    pub(super) fn start_api(&self, inputs: ApiInputs) {
+    pub(super) fn start_api(&self, inputs: ApiDependencies) {
         let config = &self.config;
         let status = LocalStatus {
             problems: problem::current_problems,
@@ -150,11 +150,11 @@ impl Agent {
             hosts,
             proxy: inputs.plane,
             engine: self.docker_access(),
-            page: Arc::new(http::WebUi::load(config.api.page.as_deref())),
+            page: Arc::new(http::WebUi::load(config.api.ui_directory.as_deref())),
             profiler: config.api.profiler.then(http::ProfilerLock::default),
             settings: config::print::settings_response(config).into(),
             encrypted: Arc::new(move || gossip.is_encrypting()),
-            role: Role::Member(Box::new(MemberCommands {
+            role: ProcessRole::Member(Box::new(MemberCommands {
                 drain_tx: inputs.writer.drain_tx,
                 host_drain_tx: inputs.writer.host_drain_tx,
                 hold_tx: inputs.writer.hold_tx,

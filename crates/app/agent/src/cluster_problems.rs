@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ::api::cluster_problems::{ProblemReader, ProblemsQuery};
+use ::api::cluster_problems::{ClusterProblemCollector, ProblemsQuery};
 use routes::View;
 use sys::files::state_file::StateDirectory;
 use tokio::sync::watch;
@@ -15,8 +15,8 @@ impl Agent {
         directory: StateDirectory,
         gossip: &Gossip,
         views_rx: &watch::Receiver<Arc<View>>,
-    ) -> Arc<ProblemReader> {
-        let reader = ProblemReader::load(
+    ) -> Arc<ClusterProblemCollector> {
+        let reader = ClusterProblemCollector::load(
             gossip.handle.clone(),
             views_rx.clone(),
             self.docker_access(),

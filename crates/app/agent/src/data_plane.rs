@@ -71,7 +71,7 @@ impl Agent {
                 predecessor_rx,
             );
         }
-        self.spawn(super::stand_ins::watch_local_faults(
+        self.spawn(super::stand_ins::watch_name_routing_faults(
             self.host_tx.subscribe(),
             planes.clone(),
         ));
@@ -155,7 +155,7 @@ impl Agent {
             bind: bind.or(config.bind_ip).unwrap_or(self.config.bind_ip),
             hostnames: config.use_hostnames.then(|| self.resolver.clone()),
             settings_file: config.settings_file.clone(),
-            is_needed: bind.is_some(),
+            is_main_plane: bind.is_some(),
         };
         if config.use_grpc_api {
             sys::task::spawn_tracked(&self.tasks, planes.drive(EnvoyPlane::new(settings)));
@@ -176,10 +176,10 @@ impl Agent {
         bind: IpAddr,
         stand_in_directory: Option<PathBuf>,
     ) -> impl Plane + use<> {
-        let options = builtin::Options {
-            limits: builtin::Limits {
+        let options = builtin::BuiltinOptions {
+            limits: builtin::ProxyLimits {
                 response_timeout: self.config.proxy_response_timeout,
-                ..builtin::Limits::default()
+                ..builtin::ProxyLimits::default()
             },
             access_log: self.config.proxy_access_log.clone(),
             gossip_port: self.config.gossip_bind.port(),

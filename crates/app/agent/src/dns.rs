@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use dns::{self, SharedStatus, ZoneSettings};
+use dns::{self, SharedDnsStatus, ZoneSettings};
 use net::bind_address::reachable_ip;
 use routes::{View, is_loopback};
 use tokio::sync::watch;
@@ -16,7 +16,7 @@ impl Agent {
         &self,
         services: Option<IpAddr>,
         views_rx: &watch::Receiver<Arc<View>>,
-    ) -> Option<Arc<SharedStatus>> {
+    ) -> Option<Arc<SharedDnsStatus>> {
         let config = &self.config.dns;
         let address = config.bind?;
         let facts = ZoneSettings {
@@ -24,9 +24,9 @@ impl Agent {
             services: services.map(|ip| reachable_ip(ip, self.advertised_ip())),
             server: reachable_ip(address.ip(), self.advertised_ip()),
             is_private: self.config.gossip_security.is_private,
-            one_machine: is_loopback(&self.chosen_address),
+            one_machine: is_loopback(&self.initial_advertised_ip),
         };
-        let status = Arc::new(SharedStatus::default());
+        let status = Arc::new(SharedDnsStatus::default());
         let (server_status, views_rx, shutdown) =
             (status.clone(), views_rx.clone(), self.shutdown.clone());
         #[cfg(target_os = "linux")]

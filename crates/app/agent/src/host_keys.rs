@@ -23,7 +23,7 @@ use keys::{
         KeyStore,
         startup::{HostSettings, load_identity},
     },
-    trust::Trust,
+    trust::TrustState,
 };
 use memberlist::{AppConnection, Handle};
 use sys::{files::state_file::StateDirectory, task::run_blocking_work};
@@ -122,7 +122,7 @@ impl Agent {
             self.spawn(background_sync::run(store.clone(), gossip.clone()));
             return;
         }
-        self.spawn(KeyServer::OwnKeys(keys.own.clone(), gossip.clone()).serve(connections_rx));
+        self.spawn(KeyServer::ManualKeys(keys.own.clone(), gossip.clone()).serve(connections_rx));
         self.spawn(problems::report_manual_keys(gossip.clone()));
         compat::serve_manual_keys(responder, gossip.clone());
         if let GossipKeys::File(path) = &self.config.gossip_security.keys {
@@ -142,7 +142,7 @@ pub(super) fn host_settings(config: &Config, ip: IpAddr) -> HostSettings<'_> {
     }
 }
 
-fn publish_trust(trust: &Trust, host_tx: &watch::Sender<LocalHost>) {
+fn publish_trust(trust: &TrustState, host_tx: &watch::Sender<LocalHost>) {
     let (now, guests) = (SystemTime::now().into(), trust.roster.guests.iter());
     let valid = guests.filter(|(_, guest)| guest.is_valid(now));
     let guests = BTreeMap::from_iter(valid.map(|(key, guest)| (*key, guest.access.clone())));

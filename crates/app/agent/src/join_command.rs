@@ -25,7 +25,7 @@ use cluster_state::{
 use config::{AgentFlags, Config, ResolvePurpose, advertise::advertise_address, seeds_of};
 use keys::{
     commands::JoinLineChange,
-    join::trial_join::{Admission, JoinCandidate},
+    join::trial_join::{JoinCandidate, TrialJoinSuccess},
     key_file::GossipKeys,
     store::{
         KeyStore,
@@ -53,7 +53,7 @@ const PROBLEM_CATEGORY: &str = "join";
 const HOSTS_IN_MESSAGE_MAX: usize = 4;
 
 /// Receives join requests and handles one at a time.
-pub(super) struct JoinCommands {
+pub(super) struct JoinRequestHandler {
     requests_rx: mpsc::Receiver<JoinRequest>,
     gossip: Handle,
     keys: Option<Arc<KeyStore>>,
@@ -73,12 +73,12 @@ pub(super) struct PendingJoinLine {
 enum JoinDecision {
     /// This host is already in the join line's cluster.
     Keep,
-    /// Store the join line and restart with it. The `Admission` is the new cluster's approval;
-    /// `None` if this host stays in its cluster or is the first host.
-    Take(JoinToken, Box<PendingJoinLine>, Option<Admission>),
+    /// Store the join line and restart with it. The `TrialJoinSuccess` is the new cluster's
+    /// approval; `None` if this host stays in its cluster or is the first host.
+    Take(JoinToken, Box<PendingJoinLine>, Option<TrialJoinSuccess>),
 }
 
-impl JoinCommands {
+impl JoinRequestHandler {
     pub(super) fn new(
         gossip: &Handle,
         keys: Option<Arc<KeyStore>>,
@@ -143,8 +143,8 @@ impl JoinCommands {
         order: JoinLineChange,
     ) -> Result<JoinDecision, Problem> {
         match order.line.as_deref().map(JoinToken::parse) {
-            None => self.begin_cluster(agent, flags, order.address).await,
-            Some(Ok(token)) => self.join(agent, flags, token, order.may_leave).await,
+            None => self.plan_new_cluster(agent, flags, order.address).await,
+            Some(Ok(token)) => self.plan_join(agent, flags, token, order.may_leave).await,
             Some(Err(error)) => {
                 Err(Problem::failed(PROBLEM_CATEGORY, "the join line is not valid").because(error))
             }
@@ -180,7 +180,7 @@ impl JoinCommands {
     }
 
     /// Makes this host the first one of a private cluster, which reaches it at `address`.
-    async fn begin_cluster(
+    async fn plan_new_cluster(
         &self,
         agent: &Agent,
         flags: &AgentFlags,
@@ -260,7 +260,7 @@ impl JoinCommands {
         })
     }
 
-    async fn join(
+    async fn plan_join(
         &self,
         agent: &Agent,
         flags: &AgentFlags,
@@ -439,7 +439,7 @@ impl JoinLineHosts {
         &self,
         candidate: &JoinCandidate,
         allowed: &[Subnet],
-    ) -> Result<Admission, Problem> {
+    ) -> Result<TrialJoinSuccess, Problem> {
         let is_allowed = |address: &SocketAddr| {
             allowed.is_empty() || allowed.iter().any(|subnet| subnet.contains(address.ip()))
         };

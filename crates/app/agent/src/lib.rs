@@ -46,9 +46,9 @@ use ::api::{http::RETAINED_CHANGES_MAX, webhooks::ListenerStatus};
 use catalog::LocalHost;
 use cluster_state::{status::ClusterStatus, writer::WriterCommand};
 use config::{AgentFlags, Config, ResolvePurpose, advertise::AddressSelector};
-use discovery::{Sources, docker::jobs::Jobs};
+use discovery::{DiscoveryStatus, docker::jobs::Jobs};
 use futures_util::future::LocalBoxFuture;
-use health::Checks;
+use health::CheckStatuses;
 use net::{
     advertise::{AdvertisedAddress, SelectionRule},
     resolver::Resolver,
@@ -67,7 +67,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
-use self::{api::ApiInputs, join_command::JoinCommands};
+use self::{api::ApiDependencies, join_command::JoinRequestHandler};
 
 /// Timeout for announcing to peers that this host leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -86,7 +86,7 @@ struct Agent {
     jobs_tx: watch::Sender<Jobs>,
     /// Advertised address at the start; unspecified if there was none. A loopback address means
     /// that all hosts share one machine.
-    chosen_address: IpAddr,
+    initial_advertised_ip: IpAddr,
     resolver: Resolver,
     statuses: ComponentStatuses,
     /// Incremented by each reload request (SIGHUP).
@@ -108,8 +108,8 @@ struct Agent {
 /// Status of each component, for `/api/v2/local` and the metrics.
 #[derive(Debug, Default)]
 struct ComponentStatuses {
-    sources_tx: watch::Sender<Sources>,
-    checks_tx: watch::Sender<Checks>,
+    sources_tx: watch::Sender<DiscoveryStatus>,
+    checks_tx: watch::Sender<CheckStatuses>,
     listeners_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
     cluster_tx: watch::Sender<ClusterStatus>,
 }
@@ -174,7 +174,7 @@ async fn run_member(
         advertise_tx: watch::channel(advertised.ip).0,
         host_tx: watch::Sender::new(address::initial_local_host(&config, advertised.ip)),
         jobs_tx: watch::Sender::default(),
-        chosen_address: match advertised.rule {
+        initial_advertised_ip: match advertised.rule {
             SelectionRule::Nothing => Ipv4Addr::UNSPECIFIED.into(),
             _ => advertised.ip,
         },
@@ -251,7 +251,7 @@ impl Agent {
         &self,
         advertised: AdvertisedAddress,
         selector: AddressSelector,
-    ) -> anyhow::Result<(RunningAgent, JoinCommands)> {
+    ) -> anyhow::Result<(RunningAgent, JoinRequestHandler)> {
         let config = &self.config;
         let first_view = View::empty(&config.node_name, &config.cluster_name);
         let (views_tx, views_rx) = watch::channel(Arc::new(first_view));
@@ -307,8 +307,9 @@ impl Agent {
             join_state_rx.clone(),
             commands_tx.clone(),
         ));
-        let (join_commands, join_tx) = JoinCommands::new(&handle, keys.clone(), &stored.directory);
-        self.start_api(ApiInputs {
+        let (join_commands, join_tx) =
+            JoinRequestHandler::new(&handle, keys.clone(), &stored.directory);
+        self.start_api(ApiDependencies {
             views_rx,
             gossip: handle.clone(),
             plane,

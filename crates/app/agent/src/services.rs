@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use api::webhooks::{self, Dispatcher};
+use api::webhooks::{self, WebhookDispatcher};
 use catalog::Change;
 use config::{Discovery, checks::health_config};
-use discovery::{Listeners, SourceEvent, SourceName};
+use discovery::{SourceEvent, SourceName, WebhookUrls};
 use health::{HealthConfig, LocalUpdate};
 use keys::key_file::GossipKeys;
 use net::{connector::Dialer, http_client::HttpClient};
@@ -46,7 +46,7 @@ impl Agent {
         sources: &[SourceName],
     ) -> mpsc::Receiver<(SourceName, SourceEvent)> {
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_DEPTH);
-        let settings = discovery::Settings {
+        let settings = discovery::DiscoverySettings {
             docker: self.config.docker.clone(),
             docker_naming: self.config.docker_naming.clone(),
             docker_rules: discovery::docker::LabelRules {
@@ -85,9 +85,9 @@ impl Agent {
     pub(super) fn start_health(
         &self,
         source_events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
-    ) -> (mpsc::Receiver<LocalUpdate>, watch::Receiver<Listeners>) {
+    ) -> (mpsc::Receiver<LocalUpdate>, watch::Receiver<WebhookUrls>) {
         let (updates_tx, updates_rx) = mpsc::channel(EVENT_QUEUE_DEPTH);
-        let (listeners_tx, listeners_rx) = watch::channel(Listeners::new());
+        let (listeners_tx, listeners_rx) = watch::channel(WebhookUrls::new());
         let (advertise_rx, checks_tx) = (
             self.advertise_tx.subscribe(),
             self.statuses.checks_tx.clone(),
@@ -128,7 +128,7 @@ impl Agent {
         &self,
         changes: SharedJournal<Change>,
         views_rx: &watch::Receiver<Arc<View>>,
-        listeners_rx: watch::Receiver<Listeners>,
+        listeners_rx: watch::Receiver<WebhookUrls>,
     ) {
         let settings = webhooks::WebhookSettings {
             urls: self.config.listeners.clone(),
@@ -139,7 +139,7 @@ impl Agent {
             status_tx: self.statuses.listeners_tx.clone(),
         };
         // Subscribe before the writer makes the first change.
-        let dispatcher = Dispatcher::start(settings);
+        let dispatcher = WebhookDispatcher::start(settings);
         self.spawn(dispatcher.run(listeners_rx));
     }
 }

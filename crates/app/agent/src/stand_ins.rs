@@ -22,7 +22,7 @@ const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
 /// Compares the stand-in containers in Docker with those connected to the proxy. Sleeps on a host
 /// without any.
-pub(super) async fn watch_local_faults(
+pub(super) async fn watch_name_routing_faults(
     mut host_rx: watch::Receiver<LocalHost>,
     planes: PlaneRunner,
 ) {
@@ -33,8 +33,8 @@ pub(super) async fn watch_local_faults(
         let is_idle = projects.stand_ins.is_empty()
             && projects.absent_stand_ins.is_empty()
             && projects.direct.is_empty();
-        let faults = find_local_faults(&projects, &planes);
-        reporter.set(LocalFault::ALL.into_iter().filter_map(|kind| {
+        let faults = find_name_routing_faults(&projects, &planes);
+        reporter.set(NameRoutingFault::ALL.into_iter().filter_map(|kind| {
             let lasting = faults.intersection(&before);
             let services = lasting.filter_map(|(fault, name)| (*fault == kind).then_some(name));
             let services = Vec::from_iter(services);
@@ -50,10 +50,10 @@ pub(super) async fn watch_local_faults(
     }
 }
 
-fn find_local_faults(
+fn find_name_routing_faults(
     projects: &LocalProjects,
     planes: &PlaneRunner,
-) -> BTreeSet<(LocalFault, String)> {
+) -> BTreeSet<(NameRoutingFault, String)> {
     let mut unconnected = projects.stand_ins.clone();
     let status = planes.reports.builtin_status();
     for connected in status.iter().flat_map(|status| &status.stand_ins.services) {
@@ -62,7 +62,8 @@ fn find_local_faults(
     // A service on another host has two stand-in containers here. One being connected does not mean
     // that the other is running, so include those known to be absent.
     let stand_ins = unconnected.union(&projects.absent_stand_ins);
-    let mut faults = BTreeSet::from_iter(stand_ins.map(|name| (LocalFault::StandIn, name.clone())));
+    let mut faults =
+        BTreeSet::from_iter(stand_ins.map(|name| (NameRoutingFault::StandIn, name.clone())));
 
     let view = planes.views_rx.borrow().clone();
     // Report only services that have a route. The proxy may not start until it has its first route,
@@ -70,7 +71,7 @@ fn find_local_faults(
     let is_routed = |name: &String| view.is_routing && view.routes.named.contains_key(name);
     for (name, ids) in &projects.direct {
         if ids.is_empty() {
-            faults.insert((LocalFault::DirectServiceStopped, name.clone()));
+            faults.insert((NameRoutingFault::DirectServiceStopped, name.clone()));
         }
     }
     faults.retain(|(_, name)| is_routed(name));
@@ -79,20 +80,20 @@ fn find_local_faults(
         if matches!(excluded.reason, ExclusionReason::SecondCopy(_))
             && ids.is_some_and(|ids| ids.contains(&excluded.id))
         {
-            faults.insert((LocalFault::DirectSecondCopy, excluded.service.clone()));
+            faults.insert((NameRoutingFault::DirectSecondCopy, excluded.service.clone()));
         }
     }
     faults
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum LocalFault {
+enum NameRoutingFault {
     StandIn,
     DirectServiceStopped,
     DirectSecondCopy,
 }
 
-impl LocalFault {
+impl NameRoutingFault {
     const ALL: [Self; 3] = [
         Self::StandIn,
         Self::DirectServiceStopped,

@@ -10,10 +10,10 @@ use cluster_state::{
     drains::drains_file::{self, StoredDrains, WriteStatus},
     replica::Replica,
     route_ack::RoutedState,
-    state_machine::{ClusterMachine, Counters, MemberChange},
+    state_machine::{ClusterCounters, ClusterMachine, MemberChange},
     writer::{
-        self, CatalogWriter, DrainRequest, HoldRequest, HostDrainRequest, Inputs, Outputs,
-        RoutingRequest, WriterCommand, claims_file,
+        self, CatalogWriter, DrainRequest, HoldRequest, HostDrainRequest, RoutingRequest,
+        WriterCommand, WriterReceivers, WriterSenders, claims_file,
     },
 };
 use discovery::SourceName;
@@ -41,7 +41,7 @@ pub(super) struct WriterHandle {
     pub(super) drains_written_rx: watch::Receiver<WriteStatus>,
     /// Tells the writer which catalog version the data plane has applied.
     pub(super) routed_tx: watch::Sender<RoutedState>,
-    pub(super) counters: Arc<Counters>,
+    pub(super) counters: Arc<ClusterCounters>,
     pub(super) departures: Departures,
     pub(super) homes: HomeManager,
 }
@@ -75,7 +75,7 @@ impl Agent {
             &self.tasks,
             claims_file::persist_changes(directory, claims_rx, shutdown),
         );
-        let counters = Arc::new(Counters::default());
+        let counters = Arc::new(ClusterCounters::default());
         let (name, cluster) = (&self.config.node_name, &self.config.cluster_name);
         let kept = stored.drains.as_ref();
         let mut replica = Replica::new(name, cluster, sources, writer::now())
@@ -96,14 +96,14 @@ impl Agent {
         };
         self.start_departure_tracking(&departures, &gossip, stored);
         let homes = self.start_home_manager(view_tx.subscribe(), &gossip, stored);
-        let outputs = Outputs {
+        let outputs = WriterSenders {
             view_tx,
             changes,
             members,
             stored_drains_tx: kept_tx,
             claims_tx,
         };
-        let deriver = RouteDeriver::for_host_at(self.chosen_address);
+        let deriver = RouteDeriver::for_host_at(self.initial_advertised_ip);
         let registry = CatalogWriter::new(
             core,
             gossip.handle,
@@ -114,7 +114,7 @@ impl Agent {
 
         // Not tracked: the task ends after the leave messages, when the last sender of commands is
         // dropped.
-        sys::task::spawn(registry.run(Inputs {
+        sys::task::spawn(registry.run(WriterReceivers {
             local_rx,
             gossip_rx: gossip.events_rx,
             drain_rx,

@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::watch;
 
 use cluster_state::status::ClusterStatus;
-use discovery::Sources;
-use health::Checks;
+use discovery::DiscoveryStatus;
+use health::CheckStatuses;
 use proxy::{builtin::PlaneStatus, plane::Reports};
 
 use crate::{
@@ -24,9 +24,9 @@ pub struct LocalStatus {
     /// Returns the problems in the agent's problem registry.
     pub problems: fn() -> Vec<problem::Problem>,
     /// Status of the discovery sources.
-    pub sources_rx: watch::Receiver<Sources>,
+    pub sources_rx: watch::Receiver<DiscoveryStatus>,
     /// Status of the local instances' health checks.
-    pub checks_rx: watch::Receiver<Checks>,
+    pub checks_rx: watch::Receiver<CheckStatuses>,
     /// Status of each webhook, by name.
     pub listeners_rx: watch::Receiver<BTreeMap<String, ListenerStatus>>,
     /// Membership of this host in its cluster.
@@ -36,7 +36,7 @@ pub struct LocalStatus {
     /// Traffic statistics of this host's clients.
     pub calls: traffic::HostTraffic,
     /// Status of the DNS server, if it runs.
-    pub dns: Option<Arc<dns::SharedStatus>>,
+    pub dns: Option<Arc<dns::SharedDnsStatus>>,
 }
 
 impl LocalStatus {
@@ -49,8 +49,8 @@ impl LocalStatus {
     pub fn idle() -> Self {
         Self {
             problems: Vec::new,
-            sources_rx: watch::channel(Sources::default()).1,
-            checks_rx: watch::channel(Checks::default()).1,
+            sources_rx: watch::channel(DiscoveryStatus::default()).1,
+            checks_rx: watch::channel(CheckStatuses::default()).1,
             listeners_rx: watch::channel(BTreeMap::new()).1,
             cluster_rx: watch::channel(ClusterStatus::default()).1,
             planes: Reports::default(),

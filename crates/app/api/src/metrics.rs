@@ -23,7 +23,7 @@ use std::{
 };
 
 use catalog::Status;
-use cluster_state::state_machine::Counters;
+use cluster_state::state_machine::ClusterCounters;
 use problem::Problem;
 use routes::View;
 use sys::version::Version;
@@ -39,7 +39,7 @@ pub struct Metrics {
     /// The gossip node.
     pub gossip: memberlist::Handle,
     /// Counters of the catalog writer, such as the records received and sent.
-    pub counters: Arc<Counters>,
+    pub counters: Arc<ClusterCounters>,
     /// The status of each component of the agent.
     pub status: LocalStatus,
     /// Names of the agent's components that are not ready yet; empty means ready.
@@ -72,28 +72,28 @@ struct MetricFamily<'a> {
 }
 
 impl<'a> MetricFamily<'a> {
-    fn counter(self, name: &'static str) -> Samples<'a> {
+    fn counter(self, name: &'static str) -> SampleWriter<'a> {
         self.write_header(name, "counter")
     }
 
-    fn gauge(self, name: &'static str) -> Samples<'a> {
+    fn gauge(self, name: &'static str) -> SampleWriter<'a> {
         self.write_header(name, "gauge")
     }
 
-    fn write_header(self, name: &'static str, kind: &str) -> Samples<'a> {
+    fn write_header(self, name: &'static str, kind: &str) -> SampleWriter<'a> {
         let Self { text, help } = self;
         text.write_line(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}"));
-        Samples { text, name }
+        SampleWriter { text, name }
     }
 }
 
 /// The samples of a metric family.
-struct Samples<'a> {
+struct SampleWriter<'a> {
     text: &'a mut MetricsText,
     name: &'static str,
 }
 
-impl Samples<'_> {
+impl SampleWriter<'_> {
     /// Writes the only sample of a family without labels.
     fn value(self, value: impl Display) {
         self.text.write_line(format_args!("{} {value}", self.name));

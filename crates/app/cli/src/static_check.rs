@@ -31,7 +31,7 @@ const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Services, checks and routes that an agent would derive from a file.
 #[derive(Debug)]
-pub struct Preview {
+pub struct StaticFilePreview {
     pub(crate) path: PathBuf,
     pub(crate) services: Vec<(Service, CheckStatus)>,
     /// Routes if all checks pass, without the services of other hosts.
@@ -47,7 +47,7 @@ pub struct Preview {
 pub async fn preview_file(
     config: &Config,
     file: PathBuf,
-) -> anyhow::Result<Result<Preview, StaticError>> {
+) -> anyhow::Result<Result<StaticFilePreview, StaticError>> {
     let advertise_ip = advertise_address(config)?;
     let source = StaticConfig {
         path: file,
@@ -65,7 +65,7 @@ pub async fn preview_file(
         monotonic: Instant::now(),
     };
     let mut state = CatalogState::new(&config.node_name, &config.cluster_name);
-    let mut preview = Preview {
+    let mut preview = StaticFilePreview {
         path: source.path.clone(),
         services: Vec::new(),
         routes: Routes::default(),
@@ -134,7 +134,7 @@ fn unrouted_warning(service: &Service, free: u16) -> Option<String> {
 /// # Errors
 /// None in practice: encoding plain values does not fail.
 pub fn outcome_to_json(
-    outcome: &Result<Preview, StaticError>,
+    outcome: &Result<StaticFilePreview, StaticError>,
 ) -> Result<String, serde_json::Error> {
     let document = match outcome {
         Ok(preview) => {

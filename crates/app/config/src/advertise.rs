@@ -6,7 +6,7 @@ use std::{
 };
 
 use net::{
-    advertise::{AdvertisedAddress, SeedRoute, SelectionRule, best_candidates, choose},
+    advertise::{AdvertisedAddress, SeedRoute, SelectionRule, best_candidates, choose_address},
     interfaces::{interfaces, source_towards},
     resolver::Resolver,
 };
@@ -83,7 +83,7 @@ impl AddressSelector {
         for interface in &mut interfaces {
             interface.addresses.retain(fits);
         }
-        choose(&interfaces, &Vec::from_iter(routes), &self.exclude, current)
+        choose_address(&interfaces, &Vec::from_iter(routes), &self.exclude, current)
     }
 
     /// Resolves the seeds every [`RESOLVE_INTERVAL`], and on each call while a lookup fails.

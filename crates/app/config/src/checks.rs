@@ -2,8 +2,8 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use discovery::Listeners;
-use health::{Checks, HealthConfig};
+use discovery::WebhookUrls;
+use health::{CheckStatuses, HealthConfig};
 use tokio::sync::watch;
 
 use super::Config;
@@ -16,7 +16,7 @@ const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(2_999);
 pub fn health_config(
     config: &Config,
     advertise_rx: watch::Receiver<IpAddr>,
-    checks_tx: watch::Sender<Checks>,
+    checks_tx: watch::Sender<CheckStatuses>,
 ) -> HealthConfig {
     HealthConfig {
         withdrawal: Default::default(),
@@ -27,6 +27,6 @@ pub fn health_config(
         timeout: HEALTH_CHECK_TIMEOUT,
         status_tx: checks_tx,
         host_tx: watch::Sender::default(),
-        listeners_tx: watch::channel(Listeners::new()).0,
+        listeners_tx: watch::channel(WebhookUrls::new()).0,
     }
 }

@@ -12,7 +12,7 @@ const LINE_ENDS: [char; 2] = ['\n', '\r'];
 
 /// A comment, assignment or other text in the file. It begins on its own line and may span several.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct EnvFileEntry {
     /// The entry's line numbers, counted from 1.
     pub(super) lines: RangeInclusive<usize>,
     pub(super) content: EntryContent,
@@ -38,7 +38,7 @@ pub(super) fn is_variable_name(text: &str) -> bool {
 }
 
 /// Returns the entries in their order. Of two assignments to one name, the later one counts.
-pub(super) fn parse(text: &str) -> Vec<Entry> {
+pub(super) fn parse(text: &str) -> Vec<EnvFileEntry> {
     let mut scanner = Scanner {
         chars: text.chars().peekable(),
         line: 1,
@@ -55,7 +55,7 @@ pub(super) fn parse(text: &str) -> Vec<Entry> {
             _ => scanner.scan_assignment(),
         };
         let lines = first_line..=scanner.line;
-        entries.push(Entry { lines, content });
+        entries.push(EnvFileEntry { lines, content });
     }
     entries
 }

@@ -8,7 +8,7 @@ use sys::text::invisible::is_invisible;
 
 use super::{
     Config, ConfigError, Flags, ResolvePurpose, UserDirectories, VARIABLE_PREFIX,
-    row::Argument,
+    row::FlagArgument,
     stored_line::JoinLineReader,
     variables::{AGENT_ADDRESS_VARIABLE, VARIABLES, is_setting},
 };
@@ -35,9 +35,9 @@ impl Args for SettingFlags {
         command.args(flags.into_iter().map(|flag| {
             let arg = Arg::new(flag.long).long(flag.long).short(flag.short);
             let arg = match flag.argument {
-                Argument::Nothing => arg.action(ArgAction::SetTrue),
-                Argument::One(name) => arg.value_name(name),
-                Argument::Many(name) => arg.value_name(name).action(ArgAction::Append),
+                FlagArgument::Nothing => arg.action(ArgAction::SetTrue),
+                FlagArgument::One(name) => arg.value_name(name),
+                FlagArgument::Many(name) => arg.value_name(name).action(ArgAction::Append),
             };
             arg.help(flag.help)
         }))

@@ -4,7 +4,8 @@
 //! and the expected format, before any file or socket is opened.
 //!
 //! The modules:
-//! - [`variables`] is the table of all settings. [`Reader::get`] returns a setting's typed value.
+//! - [`variables`] is the table of all settings. [`SettingsReader::get`] returns a setting's typed
+//!   value.
 //! - `security`, `planes` and `sources` check the rules between related settings.
 //! - `service` reads the settings of the systemd service, for the CLI.
 //! - `user_directories` has the default directories of a non-root agent.
@@ -57,7 +58,7 @@ pub use self::{
     flags::{AgentFlags, environment},
     parse::HIDDEN_PLACEHOLDER,
     planes::EnvoyConfig,
-    reader::Reader,
+    reader::SettingsReader,
     security::{ApiConfig, GossipSecurity},
     sources::Discovery,
     user_directories::UserDirectories,
@@ -297,7 +298,7 @@ impl Config {
         environment: &BTreeMap<String, String>,
         hostname: &str,
     ) -> Result<Self, Vec<ConfigError>> {
-        let mut reader = Reader::new(flags, environment);
+        let mut reader = SettingsReader::new(flags, environment);
         let token = reader.get(&JOIN);
         let gossip_port = reader.get(&BIND_PORT);
         let gossip_bind = SocketAddr::new(reader.get(&GOSSIP_BIND_IP), gossip_port);
@@ -370,7 +371,7 @@ impl Config {
 
     /// Completes the configuration: adds the join token's seeds and cluster name, the list of
     /// settings for printing, and the warnings.
-    fn apply_derived_settings(&mut self, mut reader: Reader<'_>) {
+    fn apply_derived_settings(&mut self, mut reader: SettingsReader<'_>) {
         if let GossipKeys::Token(token) = &self.gossip_security.keys {
             for seed in seeds_of(token) {
                 if !self.seeds.contains(&seed) {
@@ -417,7 +418,7 @@ impl Config {
     }
 }
 
-impl Reader<'_> {
+impl SettingsReader<'_> {
     /// Reads the node name. If it defaults to the hostname, that must be a valid node name too.
     fn read_node_name(&mut self, hostname: &str) -> String {
         let mut name = self.get(&NODE_NAME);

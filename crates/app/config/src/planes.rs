@@ -7,7 +7,7 @@ use drivers::{
     kinds::DataPlaneKind,
 };
 
-use super::{Reader, parse::boolean, variables::*};
+use super::{SettingsReader, parse::boolean, variables::*};
 
 /// Variables that only the HAProxy data plane uses. Setting any of them selects that data plane by
 /// default.
@@ -45,7 +45,7 @@ pub struct EnvoyConfig {
     pub admin: Option<String>,
 }
 
-impl Reader<'_> {
+impl SettingsReader<'_> {
     /// Returns the data plane. Unless `SIDECAR_PROXY` is set, Go Sidecar's `HAPROXY_DISABLE`
     /// implies that another proxy serves the ports, and HAProxy settings imply the HAProxy data
     /// plane.

@@ -24,7 +24,7 @@ const TRAILING_COMMENT_HINT: &str =
     missing_debug_implementations,
     reason = "the variables may hold secrets"
 )]
-pub struct Reader<'a> {
+pub struct SettingsReader<'a> {
     flags: &'a Flags,
     pub(super) environment: &'a BTreeMap<String, String>,
     pub(super) settings: Vec<Setting>,
@@ -33,7 +33,7 @@ pub struct Reader<'a> {
     pub warnings: Vec<String>,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> SettingsReader<'a> {
     pub fn new(flags: &'a Flags, environment: &'a BTreeMap<String, String>) -> Self {
         Self {
             flags,

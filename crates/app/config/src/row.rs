@@ -40,14 +40,14 @@ pub struct Flag {
     pub(super) short: Option<char>,
     /// The flag's long name, without the leading dashes.
     pub long: &'static str,
-    pub(super) argument: Argument,
+    pub(super) argument: FlagArgument,
     /// One short line for `sidecar --help`.
     pub(super) help: &'static str,
 }
 
 /// Argument of a flag, with its placeholder in the help.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Argument {
+pub(super) enum FlagArgument {
     /// The flag takes no argument and sets the value `true`.
     Nothing,
     One(&'static str),
@@ -94,7 +94,7 @@ impl<T> Row<T> {
         position: u8,
         short: Option<char>,
         long: &'static str,
-        argument: Argument,
+        argument: FlagArgument,
         help: &'static str,
     ) -> Self {
         self.variable.flag = Some(Flag {

@@ -6,7 +6,7 @@ use api::{api_tokens::TokenSource, http::TlsFiles};
 use keys::{key_file::GossipKeys, token::JoinToken};
 use memberlist::Subnet;
 
-use super::{HIDDEN_PLACEHOLDER, Reader, row::Row, variables::*};
+use super::{HIDDEN_PLACEHOLDER, SettingsReader, row::Row, variables::*};
 
 /// Access control and TLS of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub struct ApiConfig {
     /// Whether other hosts need a token even for read requests (`SIDECAR_API_TOKEN_READS`).
     pub token_reads: bool,
     /// Directory with files that replace those of the web UI (`SIDECAR_UI_DIR`).
-    pub page: Option<PathBuf>,
+    pub ui_directory: Option<PathBuf>,
     /// Whether the CPU profiling endpoint is enabled (`SIDECAR_PROFILER`).
     pub profiler: bool,
     /// Host names that the API accepts in requests: `SIDECAR_API_HOSTS` and this host's own names;
@@ -46,7 +46,7 @@ pub struct GossipSecurity {
     pub allow_from: Vec<Subnet>,
 }
 
-impl Reader<'_> {
+impl SettingsReader<'_> {
     pub(super) fn read_api_config(&mut self, own_names: [&str; 2]) -> ApiConfig {
         let tokens = match self.read_secret_or_file(&API_TOKEN, &API_TOKEN_FILE) {
             (Some(tokens), _) => TokenSource::Given(tokens),
@@ -68,7 +68,7 @@ impl Reader<'_> {
         ApiConfig {
             tokens,
             token_reads,
-            page: self.get(&UI_DIR),
+            ui_directory: self.get(&UI_DIR),
             profiler: self.get(&PROFILER),
             names,
             tls: self.read_tls_files(),

@@ -12,7 +12,7 @@ use sys::text::{invisible, suggest::Vocabulary};
 
 use super::{
     Config, ConfigError, Flags, HIDDEN_PLACEHOLDER, ResolvePurpose, UserDirectories, ValueOrigin,
-    environment_file::{Entry, EntryContent, is_variable_name, parse},
+    environment_file::{EntryContent, EnvFileEntry, is_variable_name, parse},
     flags::normalise_values,
     stored_line::JoinLineReader,
     unknown_variable_warnings,
@@ -119,7 +119,7 @@ impl ServiceSettings {
                     .fix("save the file as UTF-8, and restart the service");
             return self.line_problems.insert(0, problem);
         }
-        for Entry { lines, content } in entries {
+        for EnvFileEntry { lines, content } in entries {
             if let EntryContent::Assignment { name, value } = content
                 && is_variable_name(&name)
             {
@@ -285,7 +285,7 @@ fn format_location(path: &str, line: usize) -> String {
 }
 
 /// Returns the number of the first line with a NUL byte, or with an assignment that is not UTF-8.
-fn first_non_text_line(text: &str, entries: &[Entry]) -> Option<usize> {
+fn first_non_text_line(text: &str, entries: &[EnvFileEntry]) -> Option<usize> {
     let zero = text.split('\n').position(|line| line.contains('\0'));
     let invalid = entries.iter().find(|entry| {
         matches!(&entry.content, EntryContent::Assignment { name, value }
@@ -333,7 +333,7 @@ fn why_ignored(
     line: &str,
     number: usize,
     variable: &str,
-    entries: &[Entry],
+    entries: &[EnvFileEntry],
 ) -> Option<IgnoreReason> {
     let index = entries.partition_point(|entry| *entry.lines.end() < number);
     let (entry, later) = entries.get(index..)?.split_first()?;
@@ -359,7 +359,7 @@ fn why_ignored(
 
 /// Returns `IgnoreReason::Replaced` if a later assignment sets `variable` to a different value. Two
 /// join lines with the same key count as equal.
-fn overridden_reason(variable: &str, value: &str, later: &[Entry]) -> Option<IgnoreReason> {
+fn overridden_reason(variable: &str, value: &str, later: &[EnvFileEntry]) -> Option<IgnoreReason> {
     let (number, last) = later.iter().rev().find_map(|entry| match &entry.content {
         EntryContent::Assignment { name, value } if name == variable => {
             Some((*entry.lines.start(), value))

@@ -12,7 +12,7 @@ use discovery::{
 };
 use net::{connector::Address, http_client::without_credentials};
 
-use super::{Reader, parse::name_pattern, variables::*};
+use super::{SettingsReader, parse::name_pattern, variables::*};
 
 /// Variables with the address of the API server, which the kubelet sets in every container. This
 /// server has TLS.
@@ -30,7 +30,7 @@ pub enum Discovery {
     Chosen(Vec<SourceName>),
 }
 
-impl Reader<'_> {
+impl SettingsReader<'_> {
     pub(super) fn read_discovery(&mut self) -> Discovery {
         let mut chosen = self.get(&DISCOVERY);
         chosen.dedup();

@@ -48,7 +48,7 @@ struct CandidateDirectories {
 
 /// What this process can read in a state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ReadableState {
+enum StateDirectoryContents {
     /// There is no state, or it belongs to another user's agent and its secrets are unreadable.
     Nothing,
     /// The directory has readable state, but no join line or gossip keys.
@@ -79,7 +79,8 @@ impl UserDirectories {
         let default = Path::new(STATE_DIR.variable.default);
         state.retain(|own| {
             private_directory::is_unwritable(default)
-                && ReadableState::inspect(default).yields_to(ReadableState::inspect(own))
+                && StateDirectoryContents::inspect(default)
+                    .is_replaced_by(StateDirectoryContents::inspect(own))
         });
         haproxy.retain(|_| private_directory::is_unwritable(&config.haproxy.dir));
         let mut found = Self::default();
@@ -126,7 +127,8 @@ impl UserDirectories {
     /// If the default directory exists, the user probably means root's agent, and a new key would
     /// create a second cluster.
     pub fn may_hold_keys(&self) -> bool {
-        let has_keys = |path: &PathBuf| ReadableState::inspect(path) == ReadableState::Keys;
+        let has_keys =
+            |path: &PathBuf| StateDirectoryContents::inspect(path) == StateDirectoryContents::Keys;
         self.state.as_ref().is_some_and(has_keys) || !Path::new(STATE_DIR.variable.default).exists()
     }
 }
@@ -156,7 +158,7 @@ impl CandidateDirectories {
     }
 }
 
-impl ReadableState {
+impl StateDirectoryContents {
     fn inspect(directory: &Path) -> Self {
         let is_readable = |path: &PathBuf| File::open(path).is_ok();
         if [JOIN_LINE_FILE_NAME, KEYS_FILE]
@@ -179,7 +181,7 @@ impl ReadableState {
 
     /// Returns whether the user's directory, with state `own`, should replace an unwritable default
     /// directory with this state.
-    fn yields_to(self, own: Self) -> bool {
+    fn is_replaced_by(self, own: Self) -> bool {
         match self {
             Self::Nothing => true,
             // Starting an agent once as root must not take the user's agent out of its cluster.
@@ -319,7 +321,7 @@ mod tests {
 
     #[test]
     fn default_with_readable_state_stays_in_use() {
-        use ReadableState::{Keys, Nothing, WithoutKeys};
+        use StateDirectoryContents::{Keys, Nothing, WithoutKeys};
         for (default, own, yields) in [
             (Nothing, Nothing, true),
             (WithoutKeys, Nothing, false),
@@ -327,7 +329,7 @@ mod tests {
             (WithoutKeys, Keys, true),
             (Keys, Keys, false),
         ] {
-            assert_eq!(default.yields_to(own), yields, "{default:?} {own:?}");
+            assert_eq!(default.is_replaced_by(own), yields, "{default:?} {own:?}");
         }
     }
 

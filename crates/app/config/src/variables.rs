@@ -24,11 +24,11 @@ use tracing::Level;
 use super::{
     LogFormat,
     parse::*,
-    row::{Argument::*, Row, Variable, row},
+    row::{FlagArgument::*, Row, Variable, row},
 };
 
-/// Declares a typed constant for each row, which [`Reader::get`](super::Reader::get) takes, and
-/// lists all rows.
+/// Declares a typed constant for each row, which
+/// [`SettingsReader::get`](super::SettingsReader::get) takes, and lists all rows.
 macro_rules! table {
     ($($constant:ident: $value:ty = $row:expr;)*) => {
         $(pub const $constant: Row<$value> = $row;)*

@@ -28,7 +28,7 @@ use super::{
 
 /// State shared by the HTTP handlers.
 #[derive(Debug, Clone)]
-pub(super) struct Api {
+pub(super) struct HandlerState {
     pub(super) mirror: Arc<Mutex<StateMirror>>,
     pub(super) reports: proxy::plane::Reports,
     /// Notified when the local copy of the agent's state has changed.
@@ -37,7 +37,7 @@ pub(super) struct Api {
     pub(super) refetch_tx: mpsc::Sender<()>,
 }
 
-impl Api {
+impl HandlerState {
     pub(super) fn mirror(&self) -> MutexGuard<'_, StateMirror> {
         // A panic cannot leave a partial state, as documents are replaced as a whole.
         sys::lock(&self.mirror)
@@ -54,7 +54,7 @@ impl Api {
     }
 }
 
-async fn handle_update(Shared(api): Shared<Api>, body: Bytes) -> Response {
+async fn handle_update(Shared(api): Shared<HandlerState>, body: Bytes) -> Response {
     // Parsing a document of many megabytes blocks.
     let read = sys::task::spawn_blocking(move || {
         PostedState::read(&String::from_utf8_lossy(&body), Instant::now())
@@ -75,7 +75,7 @@ async fn handle_update(Shared(api): Shared<Api>, body: Bytes) -> Response {
     json_response(StatusCode::OK, String::new())
 }
 
-async fn handle_health(Shared(api): Shared<Api>) -> Response {
+async fn handle_health(Shared(api): Shared<HandlerState>) -> Response {
     let haproxy = api.reports.haproxy_status().unwrap_or_default();
     let mut troubles = Vec::new();
     if haproxy.is_running == Some(false) || haproxy.state == State::Waiting {
@@ -96,7 +96,7 @@ async fn handle_health(Shared(api): Shared<Api>) -> Response {
     json_response(StatusCode::OK, document.to_string())
 }
 
-async fn handle_state(Shared(api): Shared<Api>) -> Response {
+async fn handle_state(Shared(api): Shared<HandlerState>) -> Response {
     let document = api.mirror().raw_state_json().map(str::to_owned);
     match document {
         Some(document) => json_response(StatusCode::OK, document),

@@ -43,7 +43,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::info;
 
 use self::{
-    api::Api,
+    api::HandlerState,
     mirror::{ApplyOutcome, StateMirror},
     settings::Settings,
     source::StateClient,
@@ -77,7 +77,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     let (refetch_tx, refetch_rx) = mpsc::channel(1);
     let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
     let planes = PlaneRunner::new(views_rx, shutdown.clone());
-    let api = Api {
+    let api = HandlerState {
         mirror: Arc::new(Mutex::new(StateMirror::new(settings.subscribe.clone()))),
         reports: planes.reports.clone(),
         changes_tx,
@@ -144,7 +144,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
 /// Fetches the state whenever `refetch_rx` signals that the mirror may be outdated.
 async fn refetch_loop(
     mut source: StateClient,
-    api: Api,
+    api: HandlerState,
     mut refetch_rx: mpsc::Receiver<()>,
     every: Duration,
 ) {
@@ -164,7 +164,7 @@ async fn refetch_loop(
 
 /// Publishes each new state with its routes. HAProxy stays unchanged until the first one.
 async fn publish_views(
-    api: Api,
+    api: HandlerState,
     mut changes_rx: mpsc::Receiver<()>,
     views_tx: watch::Sender<Arc<View>>,
 ) {

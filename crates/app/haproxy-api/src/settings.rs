@@ -13,7 +13,7 @@ use std::{
 use anyhow::{anyhow, bail, ensure};
 use clap::Args;
 use config::{
-    ConfigError, Flags, Reader,
+    ConfigError, Flags, SettingsReader,
     parse::{from_str, log_level, optional, optional_text, single_value},
     row::{Row, row},
     variables as agent,
@@ -224,7 +224,7 @@ fn resolve(
         mode.or_insert_with(|| "classic".to_owned());
     }
     let no_flags = Flags::new();
-    let mut reader = Reader::new(&no_flags, &texts);
+    let mut reader = SettingsReader::new(&no_flags, &texts);
     let subscribe = Some(flags.subscribe).filter(|services| !services.is_empty());
     let settings = Settings {
         http_bind: SocketAddr::new(reader.get(&BIND_IP), reader.get(&BIND_PORT)),

@@ -86,7 +86,7 @@ impl StateClient {
     }
 
     async fn try_fetch(&mut self, previous: Option<usize>) -> Result<DecodedState, FetchError> {
-        let reports_readiness = self.is_ready().await?;
+        let reports_readiness = self.check_readiness().await?;
         let responding_since = *self.responding_since.get_or_insert_with(Instant::now);
         let url = without_credentials(&self.url);
         let (status, bytes) = self
@@ -111,7 +111,7 @@ impl StateClient {
 
     /// Returns `true` if the agent reports that it is ready, and `false` if it does not report
     /// readiness.
-    async fn is_ready(&self) -> Result<bool, FetchError> {
+    async fn check_readiness(&self) -> Result<bool, FetchError> {
         let Some(url) = sibling_url(&self.url, "/ready") else {
             return Ok(false);
         };

@@ -19,7 +19,7 @@ pub const TOMBSTONE_LIFESPAN: Duration = Duration::from_secs(3 * 3600);
 
 /// Membership state of a host, as known from gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HostPresence {
+pub(crate) enum HostMembership {
     /// No member of this name was ever seen: its records arrived first, or the host runs no agent.
     Unknown,
     Up(ExpiryPolicy),
@@ -54,13 +54,13 @@ impl RecordEntry {
     /// Creates the entry that replaces `before`.
     pub(crate) fn new(
         record: Arc<Service>,
-        presence: HostPresence,
+        presence: HostMembership,
         validity: RecordValidity,
         hides_ports: bool,
         before: Option<&Self>,
     ) -> Self {
         let status = match (validity, presence) {
-            (RecordValidity::Overdue, _) | (_, HostPresence::Down) => Status::Tombstone,
+            (RecordValidity::Overdue, _) | (_, HostMembership::Down) => Status::Tombstone,
             (RecordValidity::Unverified, _) if record.is_alive() => Status::Unknown,
             _ => record.status,
         };
@@ -130,11 +130,11 @@ impl RecordEntry {
 
     /// Hash of this record for the digest; 0 if snapshots show a tombstone, which digests leave
     /// out.
-    pub(crate) fn digest_hash(&self, identity: IdentityHash, presence: HostPresence) -> u64 {
+    pub(crate) fn digest_hash(&self, identity: IdentityHash, presence: HostMembership) -> u64 {
         if self.visible_record().is_tombstone() {
             return 0;
         }
-        let needs_no_refresh = presence == HostPresence::Up(ExpiryPolicy::Membership);
+        let needs_no_refresh = presence == HostMembership::Up(ExpiryPolicy::Membership);
         identity.state_hash(
             self.record.status,
             needs_no_refresh.then_some(self.record.updated),
@@ -144,12 +144,12 @@ impl RecordEntry {
     /// How long after its receipt the record is due: a live record then expires, and a tombstone is
     /// deleted. `None` if the record has no deadline of its own, because its host is down or needs
     /// no refreshes.
-    pub(crate) fn lifetime(&self, presence: HostPresence) -> Option<Duration> {
+    pub(crate) fn lifetime(&self, presence: HostMembership) -> Option<Duration> {
         match presence {
-            HostPresence::Down => None,
+            HostMembership::Down => None,
             _ if self.visible_record().is_tombstone() => Some(TOMBSTONE_LIFESPAN),
-            HostPresence::Up(ExpiryPolicy::Membership) => None,
-            HostPresence::Unknown | HostPresence::Up(ExpiryPolicy::Refresh) => {
+            HostMembership::Up(ExpiryPolicy::Membership) => None,
+            HostMembership::Unknown | HostMembership::Up(ExpiryPolicy::Refresh) => {
                 Some(lifespan(self.record.status))
             }
         }

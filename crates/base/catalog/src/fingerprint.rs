@@ -15,7 +15,7 @@ impl Fingerprint {
     pub const SHORT_DIGITS: usize = 12;
 
     /// Returns the first hexadecimal digits, which are enough to tell hosts apart.
-    pub fn short(self) -> String {
+    pub fn to_short_hex(self) -> String {
         self.to_string()[..Self::SHORT_DIGITS].to_owned()
     }
 }
@@ -68,7 +68,7 @@ mod tests {
         let fingerprint: Fingerprint = text.parse().unwrap();
         assert_eq!(fingerprint.0[..3], [0, 1, 2]);
         assert_eq!(fingerprint.to_string(), text);
-        assert_eq!(fingerprint.short(), "000102030405");
+        assert_eq!(fingerprint.to_short_hex(), "000102030405");
         for wrong in ["", &text[1..], &text.replacen('0', "+", 1)] {
             assert!(wrong.parse::<Fingerprint>().is_err(), "{wrong}");
         }

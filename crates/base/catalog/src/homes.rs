@@ -82,7 +82,7 @@ pub struct Homes(BTreeMap<String, Home>);
 
 /// Metadata recorded with a home decision: who made it, why and when.
 #[derive(Debug, Clone, Copy)]
-pub struct DecisionContext<'a> {
+pub struct HomeDecisionMetadata<'a> {
     /// See [`HomeDecision::by`].
     pub by: &'a str,
     /// See [`HomeDecision::reason`].
@@ -293,7 +293,7 @@ impl Homes {
         &mut self,
         service: &str,
         host: Option<&str>,
-        occasion: DecisionContext<'_>,
+        occasion: HomeDecisionMetadata<'_>,
     ) -> Result<(), HomeError> {
         let mut names = [service].into_iter().chain(host);
         if let Some(name) = names.find(|name| !is_valid_name(name)) {

@@ -50,7 +50,9 @@ pub use digest::{
 pub use entry::{DRAINING_LIFESPAN, RECORD_LIFESPAN, TOMBSTONE_LIFESPAN};
 pub use fingerprint::Fingerprint;
 pub use guest::GuestScope;
-pub use homes::{DecisionContext, HOMES_MAX, Home, HomeDecision, HomeError, HomeReason, Homes};
+pub use homes::{
+    HOMES_MAX, Home, HomeDecision, HomeDecisionMetadata, HomeError, HomeReason, Homes,
+};
 pub use host_digest::{HOST_DIGEST_BYTES, HostDigestComparison, HostDigests};
 pub use load::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, HostLoad};
 pub use local_host::LocalHost;

@@ -32,7 +32,7 @@ pub struct LocalHost {
     pub published: BTreeSet<(Protocol, u16)>,
     /// Whether the Docker daemon has yet to list the published ports. Routes computed before then
     /// could let HAProxy or Envoy bind a port that a container needs.
-    pub awaits_published: bool,
+    pub awaits_published_ports: bool,
     /// ServicePorts of a container that is about to start and might publish the same port numbers,
     /// until it is known whether it does.
     pub pending_service_ports: BTreeSet<u16>,

@@ -17,7 +17,7 @@ use crate::{
     Buckets, DepartedHost, Digest, ExpiryPolicy, HostLoad, Locality, Service, SilentHost,
     Timestamp, TunnelHost, bucket_of,
     digest::IdentityHash,
-    entry::{HostPresence, RecordEntry},
+    entry::{HostMembership, RecordEntry},
     host_digest::HostDigest,
     recent::RecentChange,
 };
@@ -202,7 +202,7 @@ impl Snapshot {
 
     /// Whether an instance of [`Snapshot::services_including_departed`] is a tombstone only because
     /// its host is dead.
-    pub fn is_down(&self, instance: &Service) -> bool {
+    pub fn is_lost_with_dead_host(&self, instance: &Service) -> bool {
         if !instance.is_tombstone() {
             return false;
         }
@@ -235,7 +235,7 @@ impl Snapshot {
         let own = self.hosts.get(&self.hostname).into_iter();
         let own = own.flat_map(|host| &host.entries).map(|(id, entry)| {
             let identity = IdentityHash::new(&self.hostname, id);
-            entry.digest_hash(identity, HostPresence::Up(ExpiryPolicy::Membership))
+            entry.digest_hash(identity, HostMembership::Up(ExpiryPolicy::Membership))
         });
         own.fold(self.digest.root(), |root, hash| root ^ hash)
     }

@@ -30,7 +30,7 @@ use crate::{
     Change, ExpiryPolicy, HostRecords, Locality, PortClaim, Service, Snapshot, Status,
     TOMBSTONE_LIFESPAN, Timestamp, TunnelHost,
     claims::{ClaimIndex, ClaimantGroup},
-    entry::{HostPresence, RecordEntry, RecordValidity, lifespan},
+    entry::{HostMembership, RecordEntry, RecordValidity, lifespan},
 };
 
 /// Maximum number of tombstones kept for one host. The oldest are dropped first, and the newest
@@ -110,7 +110,7 @@ pub struct CatalogState {
     deadlines: Deadlines,
     claims: ClaimIndex,
     /// Hosts that have reached their limit on instances or ports.
-    limited: BTreeSet<Arc<str>>,
+    hosts_at_limit: BTreeSet<Arc<str>>,
 }
 
 impl CatalogState {
@@ -120,7 +120,7 @@ impl CatalogState {
             view: Snapshot::empty(hostname, cluster_name),
             deadlines: Deadlines::default(),
             claims: ClaimIndex::default(),
-            limited: BTreeSet::new(),
+            hosts_at_limit: BTreeSet::new(),
         }
     }
 
@@ -181,7 +181,8 @@ impl CatalogState {
             if author != RecordAuthor::Own
                 && stored.status == Status::Draining
                 && record.status == Status::Alive
-                && self.presence(&record.hostname) != HostPresence::Up(ExpiryPolicy::Membership)
+                && self.host_membership(&record.hostname)
+                    != HostMembership::Up(ExpiryPolicy::Membership)
             {
                 Arc::make_mut(&mut record).status = Status::Draining;
             }
@@ -208,9 +209,9 @@ impl CatalogState {
                 name
             }
         };
-        let presence = self.presence(&name);
+        let presence = self.host_membership(&name);
         let updated = record.updated;
-        if presence == HostPresence::Down {
+        if presence == HostMembership::Down {
             // Keep the host marked as down for a full tombstone lifespan from now. If that mark
             // expired first, this record would appear as alive.
             let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
@@ -255,7 +256,7 @@ impl CatalogState {
     /// instances that have such a port and an older record as `Unknown`, until a newer record
     /// arrives. Peers get the records unchanged.
     pub fn member_returned(&mut self, name: &str, started: Timestamp, now: Now) -> Vec<Change> {
-        if self.presence(name) != HostPresence::Down {
+        if self.host_membership(name) != HostMembership::Down {
             return Vec::new();
         }
         self.mark_up(name, ExpiryPolicy::Membership, Some(started), now)
@@ -268,8 +269,8 @@ impl CatalogState {
         valid_since: Option<Timestamp>,
         now: Now,
     ) -> Vec<Change> {
-        let before = self.presence(name);
-        if before == HostPresence::Up(upkeep) {
+        let before = self.host_membership(name);
+        if before == HostMembership::Up(upkeep) {
             return Vec::new();
         }
         let name = self.shared_name(name);
@@ -279,7 +280,12 @@ impl CatalogState {
         self.view.topology += 1;
         self.deadlines.set(&name, None, None);
         // Restarts all lifespans: no refresh could arrive while the host was away.
-        self.reevaluate_host(&name, (before, HostPresence::Up(upkeep)), valid_since, now)
+        self.reevaluate_host(
+            &name,
+            (before, HostMembership::Up(upkeep)),
+            valid_since,
+            now,
+        )
     }
 
     /// Sets a member's zone and region; `None` if they are unknown.
@@ -314,8 +320,8 @@ impl CatalogState {
     /// Marks a member as down after it has died or left: its records read as tombstones until it
     /// returns.
     pub fn member_down(&mut self, name: &str, now: Now) -> Vec<Change> {
-        let before = self.presence(name);
-        if before == HostPresence::Down {
+        let before = self.host_membership(name);
+        if before == HostMembership::Down {
             return Vec::new();
         }
         let name = self.shared_name(name);
@@ -327,7 +333,7 @@ impl CatalogState {
         self.view.topology += 1;
         let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
         self.deadlines.set(&name, None, Some(forgotten));
-        self.reevaluate_host(&name, (before, HostPresence::Down), None, now)
+        self.reevaluate_host(&name, (before, HostMembership::Down), None, now)
     }
 
     /// Handles deadlines that have passed: records not refreshed read as tombstones, old tombstones
@@ -351,7 +357,7 @@ impl CatalogState {
                 continue;
             };
             let (gone, record) = (entry.visible_record().is_tombstone(), entry.record.clone());
-            let presence = self.presence(&host);
+            let presence = self.host_membership(&host);
             let news = self.update_host(&host, (presence, presence), now.wall, |update| {
                 if gone {
                     update.forget(&id);
@@ -387,7 +393,7 @@ impl CatalogState {
     pub fn forget_record(&mut self, record: &Service, now: Now) -> Vec<Change> {
         let (name, presence) = (
             self.shared_name(&record.hostname),
-            self.presence(&record.hostname),
+            self.host_membership(&record.hostname),
         );
         let id = Arc::from(record.id.as_str());
         self.update_host(&name, (presence, presence), now.wall, |update| {
@@ -411,7 +417,7 @@ impl CatalogState {
             if ids.is_empty() && dropped_until == host.dropped_until {
                 continue;
             }
-            let presence = self.presence(name);
+            let presence = self.host_membership(name);
             changes.extend(
                 self.update_host(name, (presence, presence), now.wall, |update| {
                     ids.into_iter().for_each(|id| update.forget(id));
@@ -456,11 +462,11 @@ impl CatalogState {
         self.view.hosts.get(hostname)?.entries.get(id)
     }
 
-    fn presence(&self, name: &str) -> HostPresence {
+    fn host_membership(&self, name: &str) -> HostMembership {
         match self.view.members.get(name) {
-            Some(upkeep) => HostPresence::Up(*upkeep),
-            None if self.deadlines.is_down(name) => HostPresence::Down,
-            None => HostPresence::Unknown,
+            Some(upkeep) => HostMembership::Up(*upkeep),
+            None if self.deadlines.is_down(name) => HostMembership::Down,
+            None => HostMembership::Unknown,
         }
     }
 
@@ -477,7 +483,7 @@ impl CatalogState {
     fn reevaluate_host(
         &mut self,
         name: &Arc<str>,
-        presences: (HostPresence, HostPresence),
+        presences: (HostMembership, HostMembership),
         valid_since: Option<Timestamp>,
         now: Now,
     ) -> Vec<Change> {
@@ -501,7 +507,7 @@ impl CatalogState {
     fn update_host(
         &mut self,
         name: &Arc<str>,
-        (before, presence): (HostPresence, HostPresence),
+        (before, presence): (HostMembership, HostMembership),
         at: Timestamp,
         change: impl FnOnce(&mut HostUpdate<'_>),
     ) -> Vec<Change> {
@@ -527,8 +533,8 @@ impl CatalogState {
             view.last_changed = at.max(view.last_changed.next());
             view.changes += 1;
         }
-        if host.is_limited() {
-            self.limited.insert(name.clone());
+        if host.is_at_limit() {
+            self.hosts_at_limit.insert(name.clone());
         }
         if host.entries.is_empty() {
             view.hosts.remove_mut(name);

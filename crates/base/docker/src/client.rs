@@ -88,7 +88,7 @@ pub struct DockerClient {
     /// Whether the Docker daemon is on this host.
     is_local: bool,
     /// Whether a daemon restart gives containers new published ports.
-    renews_ports: bool,
+    reassigns_ports_on_restart: bool,
     /// Whether the daemon runs without root; `None` until its settings have been read.
     is_rootless: Option<bool>,
     /// Image references of containers whose image has lost its tag, by the container's ID.
@@ -114,7 +114,7 @@ impl DockerClient {
             version_prefix: String::new(),
             software: None,
             is_local: false,
-            renews_ports: false,
+            reassigns_ports_on_restart: false,
             is_rootless: None,
             images: BTreeMap::new(),
             timeout,
@@ -161,14 +161,14 @@ impl DockerClient {
     /// Whether a restarted daemon stops the running containers and starts them with new ports, as
     /// Docker does without `live-restore`.
     pub fn reassigns_ports_on_restart(&self) -> bool {
-        self.renews_ports
+        self.reassigns_ports_on_restart
     }
 
     /// Whether the Docker daemon runs without root, and so has its bridges in a network namespace
     /// of its own.
     pub async fn is_rootless(&mut self) -> Result<bool, EngineError> {
         if self.is_rootless.is_none() {
-            self.read_settings().await?;
+            self.refresh_daemon_settings().await?;
         }
         Ok(*self.is_rootless.get_or_insert(false))
     }
@@ -181,12 +181,12 @@ impl DockerClient {
 
     /// Fetches the daemon's settings. Keeps the known ones if a Docker socket proxy denies the
     /// request.
-    pub async fn read_settings(&mut self) -> Result<(), EngineError> {
+    pub async fn refresh_daemon_settings(&mut self) -> Result<(), EngineError> {
         let info = match self.info().await {
             Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => return Ok(()),
             described => described?,
         };
-        self.renews_ports = info.reassigns_ports_on_restart();
+        self.reassigns_ports_on_restart = info.reassigns_ports_on_restart();
         self.is_rootless = Some(info.is_rootless());
         Ok(())
     }
@@ -213,7 +213,7 @@ impl DockerClient {
     }
 
     /// Lists only the container with this full ID. The listing is empty if it is not running.
-    pub async fn list_one(&mut self, id: &str) -> Result<ContainerListing, EngineError> {
+    pub async fn list_running_by_id(&mut self, id: &str) -> Result<ContainerListing, EngineError> {
         let path = format!(
             "/containers/json?{}",
             filters_query_string(&[Filter::Id(id)])

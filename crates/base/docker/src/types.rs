@@ -33,7 +33,7 @@ pub use self::{
     },
     description::ContainerInspect,
     event::{EngineEvent, EventAction, PLACEMENT_VOLUME_PREFIX},
-    exec::Exec,
+    exec::ExecCommand,
     host_address::{HostAddress, without_brackets},
     image::Image,
     info::{DaemonInfo, EngineKind},

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::OUTPUT_BYTES_MAX;
 use crate::compare::{compare_values, equal, equals_any};
-use crate::output::Output;
+use crate::output::BoundedOutput;
 use crate::value::Value;
 use crate::{escape, printf};
 
@@ -71,8 +71,8 @@ pub(crate) fn call(name: &str, arguments: &[Value]) -> Result<Value, BuiltinErro
 }
 
 /// Returns the text that `write` produces.
-fn capture_output(write: impl FnOnce(&mut Output)) -> Result<Value, BuiltinError> {
-    let mut output = Output::new(OUTPUT_BYTES_MAX);
+fn capture_output(write: impl FnOnce(&mut BoundedOutput)) -> Result<Value, BuiltinError> {
+    let mut output = BoundedOutput::new(OUTPUT_BYTES_MAX);
     write(&mut output);
     if output.overflowed() {
         Err(BuiltinError::Overflow)
@@ -83,7 +83,7 @@ fn capture_output(write: impl FnOnce(&mut Output)) -> Result<Value, BuiltinError
 
 fn escape_arguments(
     arguments: &[Value],
-    escape: fn(&str, &mut Output),
+    escape: fn(&str, &mut BoundedOutput),
 ) -> Result<Value, BuiltinError> {
     if let [Value::String(text)] = arguments {
         return capture_output(|output| escape(text, output));

@@ -4,9 +4,9 @@
 
 use std::fmt::Write;
 
-use crate::output::Output;
+use crate::output::BoundedOutput;
 
-pub(crate) fn escape_html(text: &str, output: &mut Output) {
+pub(crate) fn escape_html(text: &str, output: &mut BoundedOutput) {
     for c in text.chars() {
         match c {
             '\0' => output.push('\u{fffd}'),
@@ -20,7 +20,7 @@ pub(crate) fn escape_html(text: &str, output: &mut Output) {
     }
 }
 
-pub(crate) fn escape_js(text: &str, output: &mut Output) {
+pub(crate) fn escape_js(text: &str, output: &mut BoundedOutput) {
     for c in text.chars() {
         match c {
             '\\' | '\'' | '"' => {
@@ -34,11 +34,11 @@ pub(crate) fn escape_js(text: &str, output: &mut Output) {
     }
 }
 
-fn write_unicode_escape(c: char, output: &mut Output) {
+fn write_unicode_escape(c: char, output: &mut BoundedOutput) {
     output.push_str(&format!("\\u{:04X}", u32::from(c)));
 }
 
-pub(crate) fn escape_url_query(text: &str, output: &mut Output) {
+pub(crate) fn escape_url_query(text: &str, output: &mut BoundedOutput) {
     for byte in text.bytes() {
         match byte {
             b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' | b'-' | b'_' | b'.' | b'~' => {
@@ -108,8 +108,8 @@ pub(crate) fn is_printable(c: char) -> bool {
 mod tests {
     use super::*;
 
-    fn escaped(escape: fn(&str, &mut Output), text: &str) -> String {
-        let mut output = Output::new(1_000);
+    fn escaped(escape: fn(&str, &mut BoundedOutput), text: &str) -> String {
+        let mut output = BoundedOutput::new(1_000);
         escape(text, &mut output);
         output.into_text()
     }

@@ -6,7 +6,7 @@ use crate::ast::{Condition, Node, NodeList, Pipeline, Range, Span, TemplateCall}
 use crate::builtins::NO_VALUE_TEXT;
 use crate::error::{ExecError, ExecLimit};
 use crate::function::Functions;
-use crate::output::Output;
+use crate::output::BoundedOutput;
 use crate::parser::{line_of, shorten_for_error};
 use crate::printf;
 use crate::value::Value;
@@ -28,7 +28,7 @@ pub(crate) fn execute(
         functions,
         executing: &template.name,
         variables: vec![("$", data.clone())],
-        output: Output::new(OUTPUT_BYTES_MAX),
+        output: BoundedOutput::new(OUTPUT_BYTES_MAX),
         steps: 0,
         depth: 0,
     };
@@ -45,7 +45,7 @@ pub(crate) struct Executor<'t, 'f> {
     executing: &'t str,
     /// Variables in scope, including their dollar sign, innermost last.
     variables: Vec<(&'t str, Value)>,
-    output: Output,
+    output: BoundedOutput,
     steps: u64,
     depth: u32,
 }

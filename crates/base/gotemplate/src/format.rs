@@ -2,7 +2,7 @@
 //!
 //! The reference is Go's `fmt/format.go`.
 
-use crate::output::Output;
+use crate::output::BoundedOutput;
 use crate::value::Value;
 use crate::{escape, float};
 
@@ -27,7 +27,7 @@ impl FormatSpec {
         }
     }
 
-    pub(crate) fn write(&self, value: &Value, output: &mut Output) {
+    pub(crate) fn write(&self, value: &Value, output: &mut BoundedOutput) {
         if output.overflowed() {
             return;
         }
@@ -72,7 +72,7 @@ impl FormatSpec {
         }
     }
 
-    fn write_list(&self, items: &[Value], output: &mut Output) {
+    fn write_list(&self, items: &[Value], output: &mut BoundedOutput) {
         output.push('[');
         for (index, item) in items.iter().enumerate() {
             if output.overflowed() {
@@ -87,7 +87,7 @@ impl FormatSpec {
     }
 
     /// Formats a named integer: as its name for text verbs, otherwise as its number.
-    fn write_named_int(&self, name: &str, number: i64, value: &Value, output: &mut Output) {
+    fn write_named_int(&self, name: &str, number: i64, value: &Value, output: &mut BoundedOutput) {
         if matches!(self.verb, 'v' | 's' | 'x' | 'X' | 'q') {
             self.write_string(name, value, self.verb, output);
         } else {
@@ -95,13 +95,13 @@ impl FormatSpec {
         }
     }
 
-    fn write_bad_verb(&self, value: &Value, output: &mut Output) {
+    fn write_bad_verb(&self, value: &Value, output: &mut BoundedOutput) {
         output.push_str(&format!("%!{}(", self.verb));
         write_with_type(value, output);
         output.push(')');
     }
 
-    fn pad(&self, text: &str, output: &mut Output) {
+    fn pad(&self, text: &str, output: &mut BoundedOutput) {
         self.pad_with(
             text,
             if self.zero && !self.minus { '0' } else { ' ' },
@@ -109,7 +109,7 @@ impl FormatSpec {
         );
     }
 
-    fn pad_with(&self, text: &str, filler: char, output: &mut Output) {
+    fn pad_with(&self, text: &str, filler: char, output: &mut BoundedOutput) {
         let missing = self
             .width
             .map_or(0, |width| width.saturating_sub(text.chars().count()));
@@ -122,7 +122,7 @@ impl FormatSpec {
         }
     }
 
-    fn write_integer(&self, number: i64, value: &Value, output: &mut Output) {
+    fn write_integer(&self, number: i64, value: &Value, output: &mut BoundedOutput) {
         let magnitude = number.unsigned_abs();
         let (digits, prefix) = match self.verb {
             'v' | 'd' => (magnitude.to_string(), ""),
@@ -168,7 +168,7 @@ impl FormatSpec {
         }
     }
 
-    fn write_code_point(&self, number: i64, output: &mut Output) {
+    fn write_code_point(&self, number: i64, output: &mut BoundedOutput) {
         let digits = self.precision.map_or(4, |precision| precision.max(4));
         let mut text = format!("{number:X}");
         text = format!("U+{}{text}", "0".repeat(digits.saturating_sub(text.len())));
@@ -179,7 +179,7 @@ impl FormatSpec {
         self.pad_with(&text, ' ', output);
     }
 
-    fn write_float(&self, number: f64, value: &Value, output: &mut Output) {
+    fn write_float(&self, number: f64, value: &Value, output: &mut BoundedOutput) {
         let (verb, precision) = match self.verb {
             'v' | 'g' | 'G' => ('g', self.precision),
             'e' | 'E' => ('e', Some(self.precision.unwrap_or(6))),
@@ -210,7 +210,7 @@ impl FormatSpec {
         }
     }
 
-    fn write_string(&self, text: &str, value: &Value, verb: char, output: &mut Output) {
+    fn write_string(&self, text: &str, value: &Value, verb: char, output: &mut BoundedOutput) {
         let cut = match self
             .precision
             .and_then(|count| text.char_indices().nth(count))
@@ -261,7 +261,7 @@ impl FormatSpec {
 }
 
 /// Writes `type=value`, as Go does in its output for a bad verb and for extra arguments.
-pub(crate) fn write_with_type(value: &Value, output: &mut Output) {
+pub(crate) fn write_with_type(value: &Value, output: &mut BoundedOutput) {
     if !matches!(value, Value::Nil) {
         output.push_str(&value.type_name());
         output.push('=');

@@ -2,13 +2,13 @@
 
 /// A string that stops growing at its limit and records the overflow.
 #[derive(Debug)]
-pub(crate) struct Output {
+pub(crate) struct BoundedOutput {
     text: String,
     limit_bytes: usize,
     overflowed: bool,
 }
 
-impl Output {
+impl BoundedOutput {
     pub(crate) fn new(limit_bytes: usize) -> Self {
         Self {
             text: String::new(),
@@ -55,14 +55,14 @@ mod tests {
 
     #[test]
     fn output_beyond_the_limit_is_dropped_and_reported() {
-        let mut output = Output::new(4);
+        let mut output = BoundedOutput::new(4);
         output.push_str("abc");
         output.push('é');
         assert!(output.overflowed());
         output.push('d');
         assert_eq!(output.into_text(), "abc");
 
-        let mut output = Output::new(4);
+        let mut output = BoundedOutput::new(4);
         output.repeat('x', 4);
         assert!(!output.overflowed());
         output.repeat('x', usize::MAX);

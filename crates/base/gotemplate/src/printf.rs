@@ -6,7 +6,7 @@
 use std::fmt;
 
 use crate::format::{FormatSpec, write_with_type};
-use crate::output::Output;
+use crate::output::BoundedOutput;
 use crate::value::Value;
 
 /// Go's limit on widths and precisions.
@@ -16,19 +16,19 @@ const WIDTH_OR_PRECISION_MAX: usize = 1_000_000;
 /// errors and for objects that print their fields.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut output = Output::new(isize::MAX as usize);
+        let mut output = BoundedOutput::new(isize::MAX as usize);
         print_value(self, &mut output);
         f.write_str(&output.into_text())
     }
 }
 
 /// Formats `value` as `%v`.
-pub(crate) fn print_value(value: &Value, output: &mut Output) {
+pub(crate) fn print_value(value: &Value, output: &mut BoundedOutput) {
     FormatSpec::for_verb('v').write(value, output);
 }
 
 /// `fmt.Sprint`: adds a space between two arguments if neither is a string.
-pub(crate) fn print(arguments: &[Value], output: &mut Output) {
+pub(crate) fn print(arguments: &[Value], output: &mut BoundedOutput) {
     let mut after_string = true;
     for argument in arguments {
         let is_string = matches!(argument, Value::String(_));
@@ -41,7 +41,7 @@ pub(crate) fn print(arguments: &[Value], output: &mut Output) {
 }
 
 /// `fmt.Sprintln`: adds a space between all arguments, and a newline.
-pub(crate) fn println(arguments: &[Value], output: &mut Output) {
+pub(crate) fn println(arguments: &[Value], output: &mut BoundedOutput) {
     for (index, argument) in arguments.iter().enumerate() {
         if index > 0 {
             output.push(' ');
@@ -52,7 +52,7 @@ pub(crate) fn println(arguments: &[Value], output: &mut Output) {
 }
 
 /// Formats the arguments as Go's `fmt.Sprintf` does.
-pub(crate) fn printf(format: &str, arguments: &[Value], output: &mut Output) {
+pub(crate) fn printf(format: &str, arguments: &[Value], output: &mut BoundedOutput) {
     let mut printer = PrintfState {
         format,
         position: 0,
@@ -91,7 +91,7 @@ impl PrintfState<'_> {
     }
 
     /// Formats one directive, starting after its percent sign.
-    fn write_directive(&mut self, output: &mut Output) {
+    fn write_directive(&mut self, output: &mut BoundedOutput) {
         let mut spec = FormatSpec::for_verb('v');
         self.good_index = true;
         self.parse_flags(&mut spec);
@@ -151,7 +151,7 @@ impl PrintfState<'_> {
         }
     }
 
-    fn write_verb(&mut self, mut spec: FormatSpec, output: &mut Output) {
+    fn write_verb(&mut self, mut spec: FormatSpec, output: &mut BoundedOutput) {
         let Some(verb) = self.format[self.position..].chars().next() else {
             output.push_str("%!(NOVERB)");
             return;
@@ -218,7 +218,7 @@ impl PrintfState<'_> {
         true
     }
 
-    fn write_extra_arguments(&self, output: &mut Output) {
+    fn write_extra_arguments(&self, output: &mut BoundedOutput) {
         if self.reordered || self.next >= self.arguments.len() {
             return;
         }
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     fn sprintf(format: &str, arguments: &[Value]) -> String {
-        let mut output = Output::new(100_000);
+        let mut output = BoundedOutput::new(100_000);
         printf(format, arguments, &mut output);
         output.into_text()
     }
@@ -305,7 +305,7 @@ mod tests {
 
     #[test]
     fn wide_directive_stops_at_the_limit() {
-        let mut output = Output::new(100);
+        let mut output = BoundedOutput::new(100);
         printf("%1000000d%1000000d", &[1, 2].map(Value::Int), &mut output);
         assert!(output.overflowed());
         assert!(output.into_text().len() <= 100);

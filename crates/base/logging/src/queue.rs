@@ -17,7 +17,7 @@ const QUEUED_BYTES_MAX: usize = 256 << 10;
 /// Maximum time to wait for queued lines when the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-static QUEUE: Mutex<Queue> = Mutex::new(Queue {
+static LOG_QUEUE: Mutex<LogQueue> = Mutex::new(LogQueue {
     lines: Vec::new(),
     bytes: 0,
 });
@@ -29,7 +29,7 @@ static HAS_WRITER_THREAD: LazyLock<bool> = LazyLock::new(|| {
         .is_ok()
 });
 
-struct Queue {
+struct LogQueue {
     lines: Vec<Vec<u8>>,
     /// Size of the queued lines, and of those that are being written.
     bytes: usize,
@@ -44,7 +44,7 @@ impl Write for QueuedStderr {
         if !*HAS_WRITER_THREAD {
             return io::stderr().write(line);
         }
-        let mut queue = lock(&QUEUE);
+        let mut queue = lock(&LOG_QUEUE);
         if queue.bytes < QUEUED_BYTES_MAX {
             queue.bytes += line.len();
             queue.lines.push(line.to_vec());
@@ -62,21 +62,23 @@ impl Write for QueuedStderr {
 
 /// Waits for a moment until the queued lines are written. Call it before the process ends.
 pub fn flush() {
-    drop(QUEUE_CHANGED.wait_timeout_while(lock(&QUEUE), FLUSH_TIMEOUT, |queue| queue.bytes > 0));
+    drop(
+        QUEUE_CHANGED.wait_timeout_while(lock(&LOG_QUEUE), FLUSH_TIMEOUT, |queue| queue.bytes > 0),
+    );
 }
 
 fn write_lines() {
     let mut reported = 0;
     loop {
-        let queue = QUEUE_CHANGED.wait_while(lock(&QUEUE), |queue| queue.lines.is_empty());
+        let queue = QUEUE_CHANGED.wait_while(lock(&LOG_QUEUE), |queue| queue.lines.is_empty());
         let lines = std::mem::take(&mut queue.unwrap_or_else(PoisonError::into_inner).lines);
         for line in lines {
             // If standard error is closed, there is nowhere to report the error.
             let _ = io::stderr().write_all(&line);
-            lock(&QUEUE).bytes -= line.len();
+            lock(&LOG_QUEUE).bytes -= line.len();
         }
         let dropped = DROPPED_LOG_LINES.load(Ordering::Relaxed);
-        if dropped > reported && lock(&QUEUE).bytes < QUEUED_BYTES_MAX / 2 {
+        if dropped > reported && lock(&LOG_QUEUE).bytes < QUEUED_BYTES_MAX / 2 {
             warn!(
                 lines = dropped - reported,
                 "dropped log lines: the reader of standard error was too slow"

@@ -66,7 +66,7 @@ pub struct SeedRoute {
 /// Chooses the address that this host advertises. Never chooses one in `exclude`, which holds
 /// `SIDECAR_EXCLUDE_IPS` and the services' bind address (the same on every host). Keeps `current`
 /// unless another address is better.
-pub fn choose(
+pub fn choose_address(
     interfaces: &[Interface],
     seeds: &[SeedRoute],
     exclude: &[IpAddr],
@@ -95,8 +95,8 @@ pub fn choose(
         })
 }
 
-/// Returns the best-ranked interface addresses. Without seeds, [`choose`] takes the first of them,
-/// although only the operator knows which one is on the network that connects the hosts.
+/// Returns the best-ranked interface addresses. Without seeds, [`choose_address`] takes the first
+/// of them, although only the operator knows which one is on the network that connects the hosts.
 pub fn best_candidates(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {
     best_interface_addresses(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
 }
@@ -165,7 +165,7 @@ mod tests {
 
     fn chosen(interfaces: &[Interface], routes: &[(&str, &str)], current: &str) -> String {
         let exclude = ["192.168.168.168".parse().unwrap()];
-        let chosen = choose(interfaces, &seeds(routes), &exclude, current.parse().ok());
+        let chosen = choose_address(interfaces, &seeds(routes), &exclude, current.parse().ok());
         chosen.map_or_else(String::new, |choice| {
             format!("{} {:?}", choice.ip, choice.rule)
         })

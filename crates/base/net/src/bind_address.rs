@@ -173,7 +173,7 @@ fn command_to_add(wanted: IpAddr) -> String {
 pub fn check_can_add() -> Result<(), String> {
     #[cfg(target_os = "linux")]
     {
-        let tried = crate::linux::rtnetlink::may_change_addresses();
+        let tried = crate::linux::rtnetlink::check_address_privilege();
         tried.map_err(|error| error.to_string())
     }
     #[cfg(not(target_os = "linux"))]

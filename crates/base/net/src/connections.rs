@@ -56,7 +56,7 @@ impl ConnectionObserver {
 
     /// Returns the open connections of each port, in the order given to [`Self::new`]; `None` for a
     /// port whose sockets are not visible. Blocks.
-    pub fn connections(&self) -> Vec<Option<Vec<Connection>>> {
+    pub fn connections(&self) -> Vec<Option<Vec<OpenConnection>>> {
         #[cfg(target_os = "linux")]
         return tables::read_connections(&self.0);
         #[cfg(not(target_os = "linux"))]
@@ -66,7 +66,7 @@ impl ConnectionObserver {
 
 /// An open connection to an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Connection {
+pub struct OpenConnection {
     /// Address of the client, as the instance sees it.
     pub client: IpAddr,
     ports: (u16, u16),

@@ -31,7 +31,7 @@ use super::{
     resolver::{ResolveError, Resolver},
     trusted_certs::{self, NameCheck},
 };
-use sys::{process::descriptors::is_exhaustion, text::truncate_to_millis};
+use sys::{process::descriptors::is_resource_exhaustion, text::truncate_to_millis};
 
 /// Opens connections. Cheap to clone; clones share the loaded root certificates.
 #[derive(Debug, Clone)]
@@ -254,7 +254,7 @@ async fn connect_any<T, F: Future<Output = io::Result<T>>>(
         let share = left / u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
         failure = match timeout(share, connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(cause)) if is_exhaustion(&cause) => {
+            Ok(Err(cause)) if is_resource_exhaustion(&cause) => {
                 return Err(DialError::Connect { address, cause });
             }
             Ok(Err(cause)) => DialError::Connect { address, cause },

@@ -92,7 +92,7 @@ pub struct Response {
 
 /// Parts of a request besides its URL.
 #[derive(Debug, Clone, Default)]
-struct RequestContent {
+struct RequestParts {
     /// The JSON request body. If it is set, the request is a POST.
     json: Option<Bytes>,
     cookie: String,
@@ -241,9 +241,9 @@ impl HttpClient {
         headers: HeaderMap,
         limit: Duration,
     ) -> Result<Response, HttpError> {
-        let content = RequestContent {
+        let content = RequestParts {
             headers,
-            ..RequestContent::default()
+            ..RequestParts::default()
         };
         self.send(url, content, limit).await
     }
@@ -261,10 +261,10 @@ impl HttpClient {
         document: String,
         limit: Duration,
     ) -> Result<Response, HttpError> {
-        let content = RequestContent {
+        let content = RequestParts {
             json: Some(document.into()),
             cookie: cookie.to_owned(),
-            ..RequestContent::default()
+            ..RequestParts::default()
         };
         self.send(url, content, limit).await
     }
@@ -276,7 +276,7 @@ impl HttpClient {
     /// When there is no HTTP response; any status is a response.
     pub async fn open(&self, url: &str, limit: Duration) -> Result<StreamingResponse, HttpError> {
         let deadline = Deadline::after(limit);
-        self.follow_redirects(url, RequestContent::default(), deadline)
+        self.follow_redirects(url, RequestParts::default(), deadline)
             .await
     }
 
@@ -293,7 +293,7 @@ impl HttpClient {
     ) -> Result<(u16, Bytes), HttpError> {
         let deadline = Deadline::after(limit);
         let response = self
-            .follow_redirects(url, RequestContent::default(), deadline)
+            .follow_redirects(url, RequestParts::default(), deadline)
             .await?;
         let status = response.status;
         Ok((status, response.read_body(bytes_max, deadline).await?))
@@ -314,11 +314,11 @@ impl HttpClient {
         deadline: Deadline,
     ) -> Result<StreamingResponse, HttpError> {
         let target = HttpUrl::parse(url)?;
-        let content = RequestContent {
+        let content = RequestParts {
             command,
             headers,
             json: json.map(Bytes::from),
-            ..RequestContent::default()
+            ..RequestParts::default()
         };
         match self.exchange(&target, &content, deadline).await? {
             ExchangeOutcome::Done(response) => Ok(response),
@@ -332,7 +332,7 @@ impl HttpClient {
     async fn send(
         &self,
         url: &str,
-        content: RequestContent,
+        content: RequestParts,
         limit: Duration,
     ) -> Result<Response, HttpError> {
         let deadline = Deadline::after(limit);
@@ -349,7 +349,7 @@ impl HttpClient {
     async fn follow_redirects(
         &self,
         url: &str,
-        content: RequestContent,
+        content: RequestParts,
         deadline: Deadline,
     ) -> Result<StreamingResponse, HttpError> {
         let has_headers = !content.headers.is_empty();
@@ -369,7 +369,7 @@ impl HttpClient {
     async fn redirect_loop(
         &self,
         url: &str,
-        mut content: RequestContent,
+        mut content: RequestParts,
         deadline: Deadline,
         is_redirected: &mut bool,
     ) -> Result<StreamingResponse, HttpError> {
@@ -399,7 +399,7 @@ impl HttpClient {
     fn exchange<'a>(
         &'a self,
         target: &'a HttpUrl,
-        content: &'a RequestContent,
+        content: &'a RequestParts,
         deadline: Deadline,
     ) -> BoxFuture<'a, Result<ExchangeOutcome, HttpError>> {
         Box::pin(async move {
@@ -432,7 +432,7 @@ fn dial_error(target: &HttpUrl, error: DialError) -> HttpError {
 async fn send_request<S>(
     stream: S,
     target: &HttpUrl,
-    content: &RequestContent,
+    content: &RequestParts,
     deadline: Deadline,
 ) -> Result<ExchangeOutcome, HttpError>
 where
@@ -495,7 +495,7 @@ fn may_be_http_response(bytes: &[u8]) -> bool {
 
 fn build_request(
     target: &HttpUrl,
-    content: &RequestContent,
+    content: &RequestParts,
 ) -> Result<Request<Full<Bytes>>, HttpError> {
     let path = target.path.as_str();
     let mut request = match content.json {

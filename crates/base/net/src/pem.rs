@@ -93,7 +93,7 @@ fn parse_objects<T: PemObject>(text: &[u8]) -> Vec<Result<T, PemError>> {
     objects
 }
 
-struct Section<'a> {
+struct PemSection<'a> {
     /// The rest of the first line, after `-----BEGIN `.
     label: &'a [u8],
     /// Number of that line, from 1.
@@ -102,8 +102,8 @@ struct Section<'a> {
     base64: Zeroizing<Vec<u8>>,
 }
 
-fn split_sections(text: &[u8]) -> Vec<Section<'_>> {
-    let mut sections: Vec<Section<'_>> = Vec::new();
+fn split_sections(text: &[u8]) -> Vec<PemSection<'_>> {
+    let mut sections: Vec<PemSection<'_>> = Vec::new();
     let lines = text.split(|byte| *byte == b'\n').zip(1..);
     // Old programs end lines with a carriage return alone.
     let lines = lines.flat_map(|(line, number)| {
@@ -118,7 +118,7 @@ fn split_sections(text: &[u8]) -> Vec<Section<'_>> {
                 true => PemError::Unfinished(line),
                 false => PemError::MissingLineBreak(line),
             };
-            sections.push(Section {
+            sections.push(PemSection {
                 label,
                 line,
                 fault: Some(fault),

@@ -257,7 +257,10 @@ impl SharedResolverState {
         let files = [&self.resolv_conf, &self.hosts].map(std::fs::read);
         // If file descriptors have run out, keep the last known settings; the next lookup rereads
         // the files.
-        let is_short = |file: &io::Result<_>| file.as_ref().is_err_and(descriptors::is_exhaustion);
+        let is_short = |file: &io::Result<_>| {
+            file.as_ref()
+                .is_err_and(descriptors::is_resource_exhaustion)
+        };
         let is_short = files.iter().any(is_short);
         if is_short && let Some(system) = &*system {
             return system.clone();

@@ -31,7 +31,7 @@ const COMPRESSION_OFFSET_MAX: usize = 0x3fff;
 
 /// How a query reached the server, which limits the size of its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Transport {
+pub(super) enum QueryTransport {
     /// The query arrived over UDP.
     Datagram,
     /// The query arrived over UDP, from an address over the rate limit. The response is truncated,
@@ -67,7 +67,7 @@ pub(super) struct AnsweredQuery {
 /// which one comes first. Returns `None` for messages that must not be answered.
 pub(super) fn answer_query(
     message: &[u8],
-    transport: Transport,
+    transport: QueryTransport,
     zone: &Zone,
     rotation: usize,
     out: &mut Vec<u8>,
@@ -80,14 +80,14 @@ pub(super) fn answer_query(
 
 fn write_response(
     question: &Question<'_>,
-    transport: Transport,
+    transport: QueryTransport,
     zone: &Zone,
     rotation: usize,
     out: &mut Vec<u8>,
 ) -> Result<AnsweredQuery, ProtoError> {
     let edns = question.edns.as_ref();
     let longest = match (transport, edns) {
-        (Transport::Stream, _) => u16::MAX,
+        (QueryTransport::Stream, _) => u16::MAX,
         (_, Some(edns)) => edns
             .max_payload()
             .clamp(NON_EDNS_BYTES_MAX, UDP_RESPONSE_BYTES_MAX),
@@ -107,7 +107,7 @@ fn write_response(
         writer.encoder.emit_vec(bytes)?;
         writer.counts.queries = 1;
         if question.head.response_code == ResponseCode::NoError {
-            outcome = if transport == Transport::RateLimited {
+            outcome = if transport == QueryTransport::RateLimited {
                 writer.head.truncation = true;
                 QueryOutcome::Answered
             } else if matches!(query.query_class, DNSClass::IN | DNSClass::ANY) {

@@ -16,9 +16,9 @@ use rand_pcg::Pcg64Mcg;
 use tokio::{io::Interest, net::UdpSocket, sync::watch};
 
 use super::{
-    answer::{Transport, answer_query},
+    answer::{QueryTransport, answer_query},
     rate_limit::ResponseRateLimiter,
-    status::SharedStatus,
+    status::SharedDnsStatus,
     zone::Zone,
 };
 
@@ -32,7 +32,7 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) async fn serve(
     socket: UdpSocket,
     zones_rx: watch::Receiver<Arc<Zone>>,
-    status: Arc<SharedStatus>,
+    status: Arc<SharedDnsStatus>,
 ) -> io::Result<()> {
     let mut server = UdpServer {
         state: UdpSocketState::new((&socket).into())?,
@@ -78,7 +78,7 @@ struct UdpServer {
     socket: UdpSocket,
     state: UdpSocketState,
     zones_rx: watch::Receiver<Arc<Zone>>,
-    status: Arc<SharedStatus>,
+    status: Arc<SharedDnsStatus>,
     rate_limiter: ResponseRateLimiter,
     random: Pcg64Mcg,
     started: Instant,
@@ -89,9 +89,13 @@ impl UdpServer {
     fn answer_datagram(&mut self, packet: &[u8], meta: &RecvMeta) {
         let rotation = self.random.next_u32() as usize;
         let zone = self.zones_rx.borrow();
-        let Some(mut answered) =
-            answer_query(packet, Transport::Datagram, &zone, rotation, &mut self.out)
-        else {
+        let Some(mut answered) = answer_query(
+            packet,
+            QueryTransport::Datagram,
+            &zone,
+            rotation,
+            &mut self.out,
+        ) else {
             return;
         };
         let source = meta.addr.ip().to_canonical();
@@ -106,7 +110,7 @@ impl UdpServer {
             {
                 let again = answer_query(
                     packet,
-                    Transport::RateLimited,
+                    QueryTransport::RateLimited,
                     &zone,
                     rotation,
                     &mut self.out,

@@ -38,7 +38,7 @@ use tracing::info;
 use net::agent_port::AgentPort;
 use problem::Problem;
 use routes::{Routes, View};
-pub use status::{DnsStatus, SharedStatus};
+pub use status::{DnsStatus, SharedDnsStatus};
 use zone::Zone;
 pub use zone::ZoneSettings;
 
@@ -50,7 +50,7 @@ pub fn run(
     address: SocketAddr,
     facts: ZoneSettings,
     views_rx: watch::Receiver<Arc<View>>,
-    status: &Arc<SharedStatus>,
+    status: &Arc<SharedDnsStatus>,
     shutdown: &CancellationToken,
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -70,7 +70,7 @@ async fn serve(
     address: SocketAddr,
     facts: ZoneSettings,
     mut views_rx: watch::Receiver<Arc<View>>,
-    status: &Arc<SharedStatus>,
+    status: &Arc<SharedDnsStatus>,
 ) -> io::Result<()> {
     let (datagrams, streams) = bind_with_retry(address, status).await;
     // The set of services is unknown until the agent publishes its first routes. Until then,
@@ -97,7 +97,7 @@ async fn serve(
 async fn publish_zones(
     mut views_rx: watch::Receiver<Arc<View>>,
     zones_tx: &watch::Sender<Arc<Zone>>,
-    status: &SharedStatus,
+    status: &SharedDnsStatus,
 ) {
     let mut seen = None;
     loop {
@@ -118,7 +118,10 @@ async fn publish_zones(
 }
 
 /// Binds the DNS port for both UDP and TCP; retries until both succeed.
-async fn bind_with_retry(address: SocketAddr, status: &SharedStatus) -> (UdpSocket, TcpListener) {
+async fn bind_with_retry(
+    address: SocketAddr,
+    status: &SharedDnsStatus,
+) -> (UdpSocket, TcpListener) {
     let mut explained = None;
     loop {
         let bound = async {

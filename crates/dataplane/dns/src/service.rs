@@ -12,7 +12,7 @@ use super::record::{AddressRecords, EncodedRecord};
 
 /// The data from which the DNS records of a service are built.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct ServiceInputs {
+pub(super) struct ServiceRecordData {
     /// Whether the service owns a ServicePort.
     pub(super) owns_port: bool,
     pub(super) tcp: Vec<InstanceAddress>,
@@ -38,7 +38,7 @@ pub(super) struct ServiceRecords {
     /// The service's TCP endpoints; `udp` holds its UDP endpoints.
     pub(super) tcp: Vec<ServiceEndpoint>,
     pub(super) udp: Vec<ServiceEndpoint>,
-    inputs: ServiceInputs,
+    inputs: ServiceRecordData,
 }
 
 /// One IP address and port at which an instance listens, with its DNS records.
@@ -60,7 +60,7 @@ impl ServiceRecords {
         label: &str,
         instances: &Name,
         ttl: u32,
-        inputs: ServiceInputs,
+        inputs: ServiceRecordData,
         before: Option<&Arc<Self>>,
     ) -> Arc<Self> {
         if let Some(before) = before.filter(|records| records.inputs == inputs) {

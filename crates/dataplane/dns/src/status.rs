@@ -55,7 +55,7 @@ pub struct DnsStatus {
 
 /// Status and counters that the server updates.
 #[derive(Debug, Default)]
-pub struct SharedStatus {
+pub struct SharedDnsStatus {
     state: Mutex<DnsStatus>,
     reporter: Mutex<Reporter>,
     queries: [[AtomicU64; QUERY_OUTCOME_NAMES.len()]; COUNTED_RECORD_TYPES.len() + 1],
@@ -63,7 +63,7 @@ pub struct SharedStatus {
     unsent: AtomicU64,
 }
 
-impl SharedStatus {
+impl SharedDnsStatus {
     fn lock(&self) -> MutexGuard<'_, DnsStatus> {
         // Ignoring lock poisoning is safe: no update leaves the status half changed.
         sys::lock(&self.state)

@@ -11,8 +11,8 @@ use tokio::{
 };
 
 use super::{
-    answer::{Transport, answer_query},
-    status::SharedStatus,
+    answer::{QueryTransport, answer_query},
+    status::SharedDnsStatus,
     zone::Zone,
 };
 use sys::process::descriptors;
@@ -32,7 +32,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) async fn serve(
     listener: TcpListener,
     zones_rx: watch::Receiver<Arc<Zone>>,
-    status: Arc<SharedStatus>,
+    status: Arc<SharedDnsStatus>,
 ) {
     let connections_max = CONNECTIONS_MAX
         .min(descriptors::open_files_limit() / 16)
@@ -59,7 +59,7 @@ pub(super) async fn serve(
 async fn serve_connection(
     mut stream: TcpStream,
     zones_rx: &watch::Receiver<Arc<Zone>>,
-    status: &SharedStatus,
+    status: &SharedDnsStatus,
 ) -> io::Result<()> {
     let mut question = Vec::new();
     let mut message = Vec::new();
@@ -75,9 +75,13 @@ async fn serve_connection(
         .await??;
         let zone = zones_rx.borrow().clone();
         let rotation = rand::random::<u32>() as usize;
-        let Some(answered) =
-            answer_query(&question, Transport::Stream, &zone, rotation, &mut message)
-        else {
+        let Some(answered) = answer_query(
+            &question,
+            QueryTransport::Stream,
+            &zone,
+            rotation,
+            &mut message,
+        ) else {
             return Ok(());
         };
         status.count_answer(&answered);

@@ -18,7 +18,7 @@ use hickory_proto::{
 
 use super::{
     Zone, ZoneSettings,
-    answer::{QueryOutcome, Transport, UDP_RESPONSE_BYTES_MAX, answer_query},
+    answer::{QueryOutcome, QueryTransport, UDP_RESPONSE_BYTES_MAX, answer_query},
 };
 use routes::{Router, Routes};
 
@@ -115,7 +115,7 @@ fn with_edns(mut message: Message, payload: u16) -> Message {
 }
 
 fn ask_by(
-    transport: Transport,
+    transport: QueryTransport,
     zone: &Zone,
     question: &Message,
     rotation: usize,
@@ -128,7 +128,7 @@ fn ask_by(
 
 fn ask(zone: &Zone, name: &str, kind: RecordType) -> Message {
     let question = question(name, kind);
-    let (answer, _) = ask_by(Transport::Datagram, zone, &question, 0);
+    let (answer, _) = ask_by(QueryTransport::Datagram, zone, &question, 0);
     assert_eq!(answer.metadata.id, 7);
     assert_eq!(answer.metadata.message_type, MessageType::Response);
     assert_eq!(answer.queries, question.queries);
@@ -381,22 +381,22 @@ fn long_answers_are_truncated_by_udp_and_rotated() {
         (with_edns(srv.clone(), 900), 900),
         (with_edns(srv.clone(), 4096), UDP_RESPONSE_BYTES_MAX.into()),
     ] {
-        let (answer, length) = ask_by(Transport::Datagram, &zone, &question, 0);
+        let (answer, length) = ask_by(QueryTransport::Datagram, &zone, &question, 0);
         assert!(answer.metadata.truncation);
         assert!(length <= longest && length > longest - 100, "{length}");
         assert_eq!(answer.edns.is_some(), question.edns.is_some());
-        let (answer, _) = ask_by(Transport::Stream, &zone, &question, 0);
+        let (answer, _) = ask_by(QueryTransport::Stream, &zone, &question, 0);
         assert!(!answer.metadata.truncation);
         assert_eq!(answer.answers.len(), 256);
     }
     // A client over the rate limit gets no answer longer than its question.
-    let (answer, length) = ask_by(Transport::RateLimited, &zone, &srv, 0);
+    let (answer, length) = ask_by(QueryTransport::RateLimited, &zone, &srv, 0);
     assert!(answer.metadata.truncation && answer.answers.is_empty());
     assert_eq!(length, srv.to_vec().unwrap().len());
 
     let question = question("web.instances.service.sidecar.", A);
     let first = |rotation| {
-        let (answer, _) = ask_by(Transport::Stream, &zone, &question, rotation);
+        let (answer, _) = ask_by(QueryTransport::Stream, &zone, &question, rotation);
         answer.answers[0].data.to_string()
     };
     assert_eq!(first(0), "10.0.0.1");
@@ -409,7 +409,7 @@ fn invalid_queries_get_their_response_codes() {
     let zone = sample_zone();
     let good = question("web.service.sidecar.", A);
     let code = |message: &Message| {
-        let (answer, _) = ask_by(Transport::Datagram, &zone, message, 0);
+        let (answer, _) = ask_by(QueryTransport::Datagram, &zone, message, 0);
         answer.metadata.response_code
     };
     let mut other_class = good.clone();
@@ -430,12 +430,12 @@ fn invalid_queries_get_their_response_codes() {
     let mut out = Vec::new();
     let response = good.clone().into_response().to_vec().unwrap();
     for silent in [&response[..], &response[..11], b""] {
-        let answered = answer_query(silent, Transport::Datagram, &zone, 0, &mut out);
+        let answered = answer_query(silent, QueryTransport::Datagram, &zone, 0, &mut out);
         assert_eq!(answered, None);
     }
     // Cut in the middle of the question.
     let bytes = good.to_vec().unwrap();
-    let cut = answer_query(&bytes[..20], Transport::Datagram, &zone, 0, &mut out).unwrap();
+    let cut = answer_query(&bytes[..20], QueryTransport::Datagram, &zone, 0, &mut out).unwrap();
     assert_eq!((cut.outcome, cut.kind), (QueryOutcome::Malformed, None));
     let cut = Message::from_vec(&out).unwrap();
     assert_eq!(cut.metadata.response_code, ResponseCode::FormErr);

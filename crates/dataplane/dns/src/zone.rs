@@ -30,7 +30,7 @@ use hickory_proto::rr::{
 use super::{
     names::assign_labels,
     record::{AddressRecords, EncodedRecord},
-    service::{InstanceAddress, ServiceEndpoint, ServiceInputs, ServiceRecords},
+    service::{InstanceAddress, ServiceEndpoint, ServiceRecordData, ServiceRecords},
 };
 use routes::{Endpoint, Route, Routes, udp_endpoints};
 
@@ -60,9 +60,9 @@ pub struct ZoneSettings {
 /// The DNS zone: all names and their encoded records.
 #[derive(Debug)]
 pub(super) struct Zone {
-    facts: ZoneSettings,
-    services_at: AddressRecords,
-    server_at: AddressRecords,
+    settings: ZoneSettings,
+    services_address_records: AddressRecords,
+    server_address_records: AddressRecords,
     /// The zone's SOA record; `ns` is its NS record.
     pub(super) soa: EncodedRecord,
     pub(super) ns: EncodedRecord,
@@ -145,13 +145,13 @@ impl Zone {
     /// A zone without services.
     pub(super) fn new(facts: ZoneSettings) -> Self {
         Self {
-            services_at: AddressRecords::new(facts.ttl, facts.services),
-            server_at: AddressRecords::new(facts.ttl, [facts.server]),
+            services_address_records: AddressRecords::new(facts.ttl, facts.services),
+            server_address_records: AddressRecords::new(facts.ttl, [facts.server]),
             soa: build_soa_record(facts.ttl, Timestamp::EPOCH),
             ns: EncodedRecord::new(facts.ttl, RData::NS(NS(parse_name("ns.sidecar.")))),
             services: HashMap::new(),
             nameless: Vec::new(),
-            facts,
+            settings: facts,
         }
     }
 
@@ -159,11 +159,11 @@ impl Zone {
     /// unchanged services.
     #[must_use]
     pub(super) fn rebuild(&self, routes: &Routes, snapshot: &Snapshot) -> Self {
-        let datagrams = udp_endpoints(snapshot, &routes.excluded, self.facts.one_machine);
-        let mut inputs_by_service: BTreeMap<&str, ServiceInputs> = BTreeMap::new();
+        let datagrams = udp_endpoints(snapshot, &routes.excluded, self.settings.one_machine);
+        let mut inputs_by_service: BTreeMap<&str, ServiceRecordData> = BTreeMap::new();
         let is_direct = |protocol, port, route: &Route, endpoint: &Endpoint| {
             let is_public = || endpoint.is_public((protocol, port), snapshot);
-            !route.is_private || (!self.facts.is_private && is_public())
+            !route.is_private || (!self.settings.is_private && is_public())
         };
         for owner in services_owning_ports(routes, snapshot) {
             inputs_by_service.entry(owner).or_default().owns_port = true;
@@ -199,7 +199,7 @@ impl Zone {
             let inputs = inputs_by_service.entry(service).or_default();
             let direct = endpoints.iter().filter(|(_, endpoint)| {
                 let host = snapshot.tunnel_hosts.get(&*endpoint.hostname);
-                !self.facts.is_private && !host.is_some_and(|host| host.is_private)
+                !self.settings.is_private && !host.is_some_and(|host| host.is_private)
             });
             inputs.udp.extend(
                 direct.filter_map(|(port, endpoint)| self.instance_address(*port, endpoint, true)),
@@ -218,7 +218,7 @@ impl Zone {
         let names: BTreeSet<&str> = inputs_by_service.keys().copied().chain(unhealthy).collect();
         let names = assign_labels(names, oldest);
         let instances = parse_name("instances.service.sidecar.");
-        let ttl = self.facts.ttl;
+        let ttl = self.settings.ttl;
         let services = names.by_label.into_iter().filter_map(|(label, service)| {
             let inputs = inputs_by_service.remove(service)?;
             let key: Box<[u8]> = label.as_bytes().into();
@@ -230,9 +230,9 @@ impl Zone {
             services: services.collect(),
             soa: build_soa_record(ttl, snapshot.last_changed),
             nameless: names.nameless,
-            facts: self.facts.clone(),
-            services_at: self.services_at.clone(),
-            server_at: self.server_at.clone(),
+            settings: self.settings.clone(),
+            services_address_records: self.services_address_records.clone(),
+            server_address_records: self.server_address_records.clone(),
             ns: self.ns.clone(),
         }
     }
@@ -247,7 +247,7 @@ impl Zone {
     ) -> Option<InstanceAddress> {
         let address = match is_direct {
             true => endpoint.address,
-            false => (self.facts.services?, service_port).into(),
+            false => (self.settings.services?, service_port).into(),
         };
         Some(InstanceAddress {
             service_port,
@@ -258,7 +258,7 @@ impl Zone {
 
     /// TTL of all records, in seconds.
     pub(super) fn ttl(&self) -> u32 {
-        self.facts.ttl
+        self.settings.ttl
     }
 
     /// Number of services with names.
@@ -279,8 +279,10 @@ impl Zone {
             [b"local", b"sidecar", rest @ ..] => (15, self.find_in_service_domain(rest)),
             [b"sidecar"] => (9, Some(ZoneNode::Apex)),
             [b"sidecar", b"service", rest @ ..] => (9, self.find_in_service_domain(rest)),
-            [b"sidecar", b"services"] => (9, Some(ZoneNode::Addresses(&self.services_at))),
-            [b"sidecar", b"ns"] => (9, Some(ZoneNode::Addresses(&self.server_at))),
+            [b"sidecar", b"services"] => {
+                (9, Some(ZoneNode::Addresses(&self.services_address_records)))
+            }
+            [b"sidecar", b"ns"] => (9, Some(ZoneNode::Addresses(&self.server_address_records))),
             [b"sidecar", ..] => (9, None),
             _ => return ZoneLookup::OutsideZone,
         };
@@ -318,7 +320,9 @@ impl Zone {
                 is_there.then_some(ZoneNode::Endpoints(endpoints, port))
             }
             [name] => match self.find_service(name) {
-                Some(service) if service.owns_port => Some(ZoneNode::Addresses(&self.services_at)),
+                Some(service) if service.owns_port => {
+                    Some(ZoneNode::Addresses(&self.services_address_records))
+                }
                 _ => (*name == b"instances").then_some(ZoneNode::EmptyNonTerminal),
             },
             _ => None,

@@ -34,7 +34,7 @@ async fn proxy_without_free_descriptors_waits_and_then_serves() {
     let free = free.unwrap();
     let (_, views_rx) = watch::channel(view(endpoint, free.port()));
     let shutdown = CancellationToken::new();
-    let mut options = builtin::Options::default();
+    let mut options = builtin::BuiltinOptions::default();
     options.limits.status_interval = Duration::from_millis(10);
     let plane = builtin::BuiltinPlane::new(&options, free.ip(), None);
     let mut status_rx = plane.status();

@@ -15,11 +15,11 @@ const ENV_LINE_ERROR_PHRASES: [&str; 3] = [
 ];
 
 /// Adds context to a failed Docker request: `what` describes the failed operation.
-pub trait Context<T> {
+pub trait DockerErrorContext<T> {
     fn context(self, what: impl AsRef<str>) -> Result<T, Error>;
 }
 
-impl<T> Context<T> for Result<T, EngineError> {
+impl<T> DockerErrorContext<T> for Result<T, EngineError> {
     fn context(self, what: impl AsRef<str>) -> Result<T, Error> {
         self.map_err(|error| command_error(what.as_ref(), &describe_engine_error(&error)))
     }

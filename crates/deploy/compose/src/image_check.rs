@@ -187,6 +187,6 @@ async fn has_files_at(
     {
         return false;
     }
-    image::ensure_exists(docker).await.is_err()
+    image::ensure_stand_in_image(docker).await.is_err()
         || has_files_in(docker, &innermost.source, rest).await != Ok(false)
 }

@@ -71,7 +71,10 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
         ));
     }
     notes.extend(notes_on_profiles(plan));
-    notes.extend(notes_on_sources(plan, &(&plan.local | &plan.tools)));
+    notes.extend(notes_on_unshared_source_mounts(
+        plan,
+        &(&plan.local | &plan.tools),
+    ));
     notes.extend(differences::multi_host_notes(plan));
     if keeps_older_image(plan) {
         notes.push(format!(
@@ -133,7 +136,7 @@ pub fn recurring_notes(plan: &Plan<'_>) -> Vec<String> {
     let modes = plan
         .local
         .iter()
-        .filter_map(|name| note_on_mode(plan, name));
+        .filter_map(|name| note_on_proxy_mode(plan, name));
     let notes = modes
         .chain(notes_on_new_settings(plan))
         .chain(note_on_outdated_stand_ins(plan))
@@ -188,7 +191,7 @@ pub fn notes_for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNo
         notes.push(note_on_drawback(name, drawback));
     }
     if plan.placement.services != plan.previous.services {
-        routine.extend(notes_on_sources(plan, &plan.local));
+        routine.extend(notes_on_unshared_source_mounts(plan, &plan.local));
         warnings.extend(differences::multi_host_notes(plan));
         routine.extend(
             plan.placement
@@ -260,7 +263,7 @@ fn gets_ingress(plan: &Plan<'_>, name: &str) -> bool {
 }
 
 /// Notes that a service's proxy mode differs between hosts, since each host has its own `--http`.
-fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
+fn note_on_proxy_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
     let is_http = plan.placement.http.contains(name);
     let others = plan
         .remote_instances(name)
@@ -382,7 +385,7 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
     notes
 }
 
-fn notes_on_sources(plan: &Plan<'_>, users: &BTreeSet<&str>) -> Vec<String> {
+fn notes_on_unshared_source_mounts(plan: &Plan<'_>, users: &BTreeSet<&str>) -> Vec<String> {
     let (services, mut notes) = (&plan.project.services, Vec::new());
     for name in users {
         for (other, owner) in services {

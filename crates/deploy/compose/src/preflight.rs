@@ -16,7 +16,7 @@ use crate::{
     data::{hazard_errors, hazards},
     plan::{Plan, links::external_links},
     project::LocalContainer,
-    rules::{CheckCode, CopyMode, FailedCheck, HostFacts, data},
+    rules::{CheckCode, CopyMode, FailedCheck, HostDataFacts, data},
 };
 
 const PROBLEM_CATEGORY: &str = "compose";
@@ -37,8 +37,9 @@ pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> V
             CopyMode::No
         };
         let facts = data_facts(plan, name, containers);
-        failed_checks
-            .extend(data::apply(name, &[facts], copying, plan.fix_wording()).failed_checks);
+        failed_checks.extend(
+            data::decide_data_placement(name, &[facts], copying, plan.fix_wording()).failed_checks,
+        );
     }
     failed_checks.extend(check_colocation(plan));
     failed_checks
@@ -48,9 +49,9 @@ pub(crate) fn data_facts<'a>(
     plan: &Plan<'a>,
     name: &str,
     containers: &'a [LocalContainer],
-) -> HostFacts<'a> {
+) -> HostDataFacts<'a> {
     let hazards = hazards::find_hazards(plan, name, containers).into_iter();
-    HostFacts {
+    HostDataFacts {
         display_name: &plan.cluster.hostname,
         member: &plan.cluster.hostname,
         data: hazards::data_state(plan, name),

@@ -23,7 +23,7 @@ use crate::{
     },
     deploy::DockerEngine,
     engine::{self, PlacementStore, store, volumes},
-    errors::Context as _,
+    errors::DockerErrorContext as _,
     files::{Manifest, ProjectDirectory},
     options::DeployOptions,
     override_file::{
@@ -365,7 +365,9 @@ impl PlanInputs {
             plan.placement.missing = &earlier - &plan.placement.services;
         }
         let mut planned = containers.clone();
-        let strays = planned.extract_if(.., |container| unmanaged::is_stray(&plan, container));
+        let strays = planned.extract_if(.., |container| {
+            unmanaged::is_stray_container(&plan, container)
+        });
         let mut warnings: Vec<_> = strays
             .map(|stray| unmanaged::stray_warning(&plan, &stray))
             .collect();

@@ -41,7 +41,7 @@ pub struct InventoryReader {
     /// Provides this host's name and the list of dead hosts.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// This host's discovery sources. If Docker is not among them, its inventory is empty.
-    pub sources_rx: watch::Receiver<discovery::Sources>,
+    pub sources_rx: watch::Receiver<discovery::DiscoveryStatus>,
     /// Endpoint of the local Docker daemon.
     pub endpoint: EngineEndpoint,
     /// Resolves the host name in `endpoint`.

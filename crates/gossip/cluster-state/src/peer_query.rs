@@ -59,7 +59,7 @@ pub enum QueryTopic {
 }
 
 /// How a query is sent.
-enum Transport {
+enum QueryTransport {
     /// As a [`Message::Reach`]. The receiver appends a space and the sender's name to the payload.
     Reach,
     /// As a [`Message::Query`], whose JSON object begins with one of these keys.
@@ -69,18 +69,18 @@ enum Transport {
 }
 
 impl QueryTopic {
-    fn transport(self) -> Transport {
+    fn transport(self) -> QueryTransport {
         match self {
-            Self::Reach => Transport::Reach,
-            Self::History => Transport::Query(&["history", "failure"]),
-            Self::Traffic => Transport::Query(&["traffic"]),
-            Self::Departures => Transport::Query(&["departed"]),
-            Self::Homes => Transport::Query(&["homes_digest"]),
-            Self::Locks => Transport::Query(&["lock", "unlock"]),
-            Self::Inventory => Transport::Query(&["inventory"]),
-            Self::Namesake => Transport::Query(&["namesake"]),
-            Self::Problems => Transport::Query(&["problems"]),
-            Self::Keys => Transport::Secret,
+            Self::Reach => QueryTransport::Reach,
+            Self::History => QueryTransport::Query(&["history", "failure"]),
+            Self::Traffic => QueryTransport::Query(&["traffic"]),
+            Self::Departures => QueryTransport::Query(&["departed"]),
+            Self::Homes => QueryTransport::Query(&["homes_digest"]),
+            Self::Locks => QueryTransport::Query(&["lock", "unlock"]),
+            Self::Inventory => QueryTransport::Query(&["inventory"]),
+            Self::Namesake => QueryTransport::Query(&["namesake"]),
+            Self::Problems => QueryTransport::Query(&["problems"]),
+            Self::Keys => QueryTransport::Secret,
         }
     }
 
@@ -88,7 +88,7 @@ impl QueryTopic {
     fn matches_first_json_key(self, question: &[u8]) -> bool {
         // The first string of a JSON object is its first key.
         let first = question.split(|byte| *byte == b'"').nth(1);
-        matches!(self.transport(), Transport::Query(keys) if keys.iter().any(|key| Some(key.as_bytes()) == first))
+        matches!(self.transport(), QueryTransport::Query(keys) if keys.iter().any(|key| Some(key.as_bytes()) == first))
     }
 
     /// Returns the feature that a member needs to handle queries of this topic.
@@ -193,9 +193,9 @@ async fn send_query(
 ) -> Result<Bytes, JoinError> {
     let answer = async {
         let message = match topic.transport() {
-            Transport::Secret => return gossip.query_encrypted(address, body).await,
-            Transport::Reach => Message::Reach { address: body },
-            Transport::Query(_) => {
+            QueryTransport::Secret => return gossip.query_encrypted(address, body).await,
+            QueryTransport::Reach => Message::Reach { address: body },
+            QueryTransport::Query(_) => {
                 debug_assert!(
                     topic.matches_first_json_key(&body),
                     "{topic:?} lacks the key of a question"

@@ -19,7 +19,7 @@ use crate::{
     member_meta::MemberMeta,
     replica::Replica,
     route_ack::{AckResult, RoutedState},
-    state_machine::{Action, ClusterMachine, Counters},
+    state_machine::{Action, ClusterCounters, ClusterMachine},
     sync::anti_entropy,
     writer::claims_file::StoredClaims,
 };
@@ -43,7 +43,7 @@ pub(super) enum PauseKind {
 pub(super) struct Host {
     pub(super) name: String,
     pub(super) core: ClusterMachine,
-    pub(super) counters: Arc<Counters>,
+    pub(super) counters: Arc<ClusterCounters>,
     /// Offset of the wall clock, in seconds.
     pub(super) error: i64,
     /// Total suspended time.
@@ -137,7 +137,7 @@ impl TestCluster {
     pub(super) fn start(&mut self, error: i64) -> usize {
         let number = self.hosts.len();
         let name = format!("h{number}");
-        let counters = Arc::new(Counters::default());
+        let counters = Arc::new(ClusterCounters::default());
         let replica = Replica::new(&name, "c", [], self.reading(error, Duration::ZERO));
         let core = ClusterMachine::new(replica, counters.clone(), number as u64);
         self.hosts.push(Host {

@@ -109,7 +109,7 @@ pub enum PortState {
 
 impl PortState {
     /// Whether this state needs action by the user, rather than resolving itself.
-    pub fn needs_user(self) -> bool {
+    pub fn needs_user_action(self) -> bool {
         !matches!(
             self,
             Self::Served | Self::Unasked | Self::Down | Self::Missing
@@ -189,8 +189,8 @@ pub(crate) type PortsByService<'a> = BTreeMap<&'a str, BTreeMap<PortKey, PortKin
 pub(crate) fn ports_by_service(snapshot: &Snapshot) -> PortsByService<'_> {
     let mut offers = PortsByService::new();
     let existing = snapshot.services_including_departed();
-    for instance in
-        existing.filter(|instance| !instance.is_tombstone() || snapshot.is_down(instance))
+    for instance in existing
+        .filter(|instance| !instance.is_tombstone() || snapshot.is_lost_with_dead_host(instance))
     {
         let ports = offers.entry(&instance.name).or_default();
         for port in instance

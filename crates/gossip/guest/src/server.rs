@@ -63,7 +63,7 @@ impl GuestServer {
             sys::task::spawn_in(&mut tasks, async move {
                 let guest = incoming.fingerprint();
                 if let Err(error) = server.handle_incoming_guest(incoming, has_room).await {
-                    debug!(guest = guest.short(), %error, "the call of a guest has ended");
+                    debug!(guest = guest.to_short_hex(), %error, "the call of a guest has ended");
                 }
             });
         }

@@ -47,14 +47,14 @@ pub struct Subscriber {
 
 /// Why a connection to a member ended.
 #[derive(Debug)]
-enum Disconnect {
+enum DisconnectReason {
     /// The member closed the connection, or its agent stopped.
     Member(ConnectError),
     /// The guest's own network may have failed, for the given reason. That affects the tunnels too.
     Network(&'static str),
 }
 
-impl From<io::Error> for Disconnect {
+impl From<io::Error> for DisconnectReason {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => Self::Member(error.into()),
@@ -113,11 +113,11 @@ impl Subscriber {
             self.serving.mark_disconnected();
             let member = connection.member;
             match loss {
-                Disconnect::Member(ConnectError::Ended(refusal)) => return refusal,
-                Disconnect::Member(error) => {
+                DisconnectReason::Member(ConnectError::Ended(refusal)) => return refusal,
+                DisconnectReason::Member(error) => {
                     debug!(member, %error, "the member has ended the call");
                 }
-                Disconnect::Network(reason) => {
+                DisconnectReason::Network(reason) => {
                     info!(member, reason, "looking for a member again");
                     are_paths_doubtful = true;
                 }
@@ -129,7 +129,7 @@ impl Subscriber {
         &mut self,
         connection: &mut GuestConnection,
         mirror: &mut Option<ClusterMirror>,
-    ) -> Result<std::convert::Infallible, Disconnect> {
+    ) -> Result<std::convert::Infallible, DisconnectReason> {
         let first = timeout(TRANSFER_TIMEOUT, connection.transport.receive()).await;
         let first = check_rejection(first.map_err(io::Error::from)??)?;
         let welcome = first.welcome.clone();
@@ -207,9 +207,9 @@ impl Subscriber {
     }
 }
 
-fn check_rejection(mut news: Update) -> Result<Update, Disconnect> {
+fn check_rejection(mut news: Update) -> Result<Update, DisconnectReason> {
     match news.refusal.take() {
-        Some(refusal) => Err(Disconnect::Member(refusal.into())),
+        Some(refusal) => Err(DisconnectReason::Member(refusal.into())),
         None => Ok(news),
     }
 }
@@ -219,15 +219,15 @@ fn check_connection(
     connection: &GuestConnection,
     reporting: &ReportState,
     looked: SystemTime,
-) -> Result<(), Disconnect> {
+) -> Result<(), DisconnectReason> {
     if looked.elapsed().is_ok_and(|pause| pause >= SUSPEND_GAP_MIN) {
-        return Err(Disconnect::Network("this machine was asleep"));
+        return Err(DisconnectReason::Network("this machine was asleep"));
     }
     if source_towards(connection.address.ip()) != Some(connection.source) {
-        return Err(Disconnect::Network("the network has changed"));
+        return Err(DisconnectReason::Network("the network has changed"));
     }
     if !reporting.is_answered && reporting.sent.elapsed() >= REPLY_TIMEOUT + connection.setup_time {
-        return Err(Disconnect::Network("the member does not answer"));
+        return Err(DisconnectReason::Network("the member does not answer"));
     }
     Ok(())
 }

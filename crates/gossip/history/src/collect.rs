@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use catalog::{Service, Snapshot, Timestamp};
 use cluster_state::peer_query::{self, QueryTopic};
-use health::Checks;
+use health::CheckStatuses;
 
 use memberlist::{Handle, JoinError, Member};
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,7 @@ pub enum PeerHistoryResponse {
 /// Responds to another agent's query.
 pub fn respond(
     history: &History,
-    checks_rx: &watch::Receiver<Checks>,
+    checks_rx: &watch::Receiver<CheckStatuses>,
     question: PeerHistoryQuery,
 ) -> PeerHistoryResponse {
     match question {
@@ -80,7 +80,7 @@ pub fn respond(
 /// since the agent restarted.
 fn last_failure(
     history: &History,
-    checks_rx: &watch::Receiver<Checks>,
+    checks_rx: &watch::Receiver<CheckStatuses>,
     host: &str,
     id: &str,
 ) -> Option<String> {
@@ -144,7 +144,7 @@ impl ClusterHistory {
     /// host's checks.
     pub async fn last_failure(
         &self,
-        checks_rx: &watch::Receiver<Checks>,
+        checks_rx: &watch::Receiver<CheckStatuses>,
         snapshot: &Snapshot,
         service: &Service,
     ) -> Option<String> {
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
     use crate::event::tests::{at, event, with_reason};
 
-    fn checks(healthy: bool) -> Checks {
+    fn checks(healthy: bool) -> CheckStatuses {
         let last = CheckEvidence {
             verdict: String::new(),
             healthy,
@@ -213,9 +213,9 @@ mod tests {
             last: Some(last),
             damped: None,
         };
-        Checks {
+        CheckStatuses {
             by_instance: [("1".to_owned(), check)].into(),
-            ..Checks::default()
+            ..CheckStatuses::default()
         }
     }
 
@@ -240,7 +240,7 @@ mod tests {
             );
         }
         let question = r#"{"history":{"service":null,"since":9}}"#;
-        let checks_rx = watch::channel(Checks::default()).1;
+        let checks_rx = watch::channel(CheckStatuses::default()).1;
         let answer = respond(
             &history,
             &checks_rx,

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration, time::SystemTime};
 
 use catalog::{Change, Status, Timestamp};
 use cluster_state::state_machine::MemberChange;
-use health::{CheckEvidence, Checks};
+use health::{CheckEvidence, CheckStatuses};
 use memberlist::NodeState;
 use routes::{View, wait_for_routing};
 use sys::{
@@ -31,11 +31,11 @@ pub struct Recorder {
     /// Members that have joined or are gone.
     pub members: Cursor<MemberChange>,
     /// Results of this host's checks.
-    pub checks_rx: watch::Receiver<Checks>,
+    pub checks_rx: watch::Receiver<CheckStatuses>,
 }
 
 /// Returns the details of a local instance's last check, if that check failed.
-pub(super) fn check_failure_text(checks: &Checks, id: &str) -> Option<String> {
+pub(super) fn check_failure_text(checks: &CheckStatuses, id: &str) -> Option<String> {
     let last = checks.by_instance.get(id)?.last.as_ref()?;
     (!last.healthy).then(|| evidence_text(last))
 }
@@ -162,7 +162,7 @@ mod tests {
         let changes = SharedJournal::new(Journal::new(8));
         let members = SharedJournal::new(Journal::new(8));
         let (_views_tx, views_rx) = watch::channel(Arc::new(view));
-        let (_checks_tx, checks_rx) = watch::channel(Checks::default());
+        let (_checks_tx, checks_rx) = watch::channel(CheckStatuses::default());
         let recorder = Recorder {
             views_rx,
             changes: Cursor::new(&changes),

@@ -27,7 +27,7 @@ use crate::{
     roster::EnrolledHost,
     rotation::{self, KeyChange},
     store::KeyStore,
-    trust::Trust,
+    trust::TrustState,
 };
 
 /// Interval between exchanges in an idle cluster. An exchange costs each side about 2 kB.
@@ -165,9 +165,9 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
 
 /// Whether a change must spread at once, because members without it would lose contact with this
 /// host or keep serving an expelled host or guest.
-fn is_urgent(before: &Trust, after: &Trust) -> bool {
+fn is_urgent(before: &TrustState, after: &TrustState) -> bool {
     let mut known = before.document.keys();
-    let expelled_guests = |trust: &Trust| {
+    let expelled_guests = |trust: &TrustState| {
         let guests = trust.roster.guests.values();
         guests.filter(|guest| guest.ended.is_some()).count()
     };

@@ -16,7 +16,7 @@ use sys::text::{format_list, suggest};
 
 use crate::{
     exchange::{ExchangeOutcome, SyncScope, compat::lacks_host_key},
-    key_document::Protection,
+    key_document::EncryptionMode,
     now, random_bytes,
     roster::{
         EXPULSIONS_MAX, GUESTS_MAX, Guest, INVITATIONS_MAX, Id, Invitation, InvitationState, Roster,
@@ -91,7 +91,7 @@ pub enum CommandError {
         "{0} does not support `sidecar expel`: all members need version 0.4.0 or later and a join \
          line; upgrade them first, or stop them and give them a new line afterwards"
     )]
-    Unable(String),
+    UnsupportedByMembers(String),
     /// The host is expelled, but the key has not changed yet.
     #[error(transparent)]
     Change(#[from] ChangeError),
@@ -107,13 +107,13 @@ pub struct ExpulsionReport {
     /// Result of the key rotation.
     pub change: ChangeReport,
     /// Hosts that are currently offline and get the new key when they return.
-    pub away: BTreeSet<String>,
+    pub offline_hosts: BTreeSet<String>,
     /// Number of open invitations that the expulsion cancelled.
-    pub cancelled: usize,
+    pub cancelled_invitations: usize,
     /// Whether a guest was expelled, which needs no key rotation.
     pub is_guest: bool,
     /// Names of the guests that the expelled host had invited, which are revoked with it.
-    pub guests: BTreeSet<String>,
+    pub revoked_guests: BTreeSet<String>,
 }
 
 /// A command's request to change the join line.
@@ -267,12 +267,12 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
     if let Some(target) = ExpelTarget::find_guest(subject, &store.trust().roster) {
         return expel_guest(store, target).await;
     }
-    if store.key_document().protection != Protection::Private {
+    if store.key_document().protection != EncryptionMode::Private {
         return Err(CommandError::PlainText);
     }
     let members = store.peers();
     let unable = members.iter().filter(|member| lacks_host_key(member));
-    reject_if_any(unable, CommandError::Unable)?;
+    reject_if_any(unable, CommandError::UnsupportedByMembers)?;
     let census = collect_member_rosters(store, subject, &members).await?;
     // Check again: the other members' rosters may have revealed that this host is itself expelled.
     require_member(store).await?;
@@ -309,10 +309,10 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
         host: target.name,
         fingerprints: target.fingerprints,
         change,
-        away,
-        cancelled,
+        offline_hosts: away,
+        cancelled_invitations: cancelled,
         is_guest: false,
-        guests,
+        revoked_guests: guests,
     })
 }
 
@@ -334,7 +334,7 @@ async fn expel_guest(
     let mut change = rotation::change_keys(store, KeyChange::Expel, &BTreeSet::new()).await?;
     let away = change
         .problems
-        .extract_if(.., |_, problem| *problem == KeyProblem::Away);
+        .extract_if(.., |_, problem| *problem == KeyProblem::Offline);
     let away = BTreeSet::from_iter(away.map(|(name, _)| name));
     // Report only hosts that did not get the revocation and may still serve the guest. The other
     // problems do not matter when revoking a guest.
@@ -345,10 +345,10 @@ async fn expel_guest(
         host: target.name,
         fingerprints: target.fingerprints,
         change,
-        away,
-        cancelled: 0,
+        offline_hosts: away,
+        cancelled_invitations: 0,
         is_guest: true,
-        guests: BTreeSet::new(),
+        revoked_guests: BTreeSet::new(),
     })
 }
 
@@ -390,18 +390,18 @@ async fn collect_member_rosters(
     let others = members.iter().filter(|member| !is_subject(member)).cloned();
     let mut with_own_keys = Vec::new();
     for (member, outcome) in store
-        .exchange_with_all(others.collect(), SyncScope::Census)
+        .exchange_with_all(others.collect(), SyncScope::WithHostList)
         .await
     {
         match outcome {
-            Ok(ExchangeOutcome::Shared(holding)) => census.absent.extend(holding.absent),
-            Ok(ExchangeOutcome::OwnKeys(_)) => with_own_keys.push(member),
+            Ok(ExchangeOutcome::Synced(holding)) => census.absent.extend(holding.absent),
+            Ok(ExchangeOutcome::ManualKeys(_)) => with_own_keys.push(member),
             Err(_) => {
                 census.silent.insert(member.name);
             }
         }
     }
-    reject_if_any(with_own_keys.iter(), CommandError::Unable)?;
+    reject_if_any(with_own_keys.iter(), CommandError::UnsupportedByMembers)?;
     Ok(census)
 }
 
@@ -524,9 +524,10 @@ async fn record_expulsion(
 /// the roster stay in the report, marked as locked out.
 fn classify_absent_hosts(roster: &Roster, report: &mut ChangeReport) -> BTreeSet<String> {
     let problems = &mut report.problems;
-    problems.retain(|name, problem| *problem != KeyProblem::Away || !roster.has_host_named(name));
+    problems
+        .retain(|name, problem| *problem != KeyProblem::Offline || !roster.has_host_named(name));
     for problem in problems.values_mut() {
-        if *problem == KeyProblem::Away {
+        if *problem == KeyProblem::Offline {
             *problem = KeyProblem::LockedOut;
         }
     }

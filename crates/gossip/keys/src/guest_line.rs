@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     random_bytes,
-    token::{JoinToken, KIND_GUEST, TokenError},
+    token::{GUEST_LINE_FLAG, JoinToken, TokenError},
 };
 
 /// The parsed join line of a guest.
@@ -46,7 +46,7 @@ impl GuestJoinLine {
     /// # Errors
     /// If the line is damaged, or is meant for a host.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        let token = JoinToken::parse_as(KIND_GUEST, text)?;
+        let token = JoinToken::parse_as(GUEST_LINE_FLAG, text)?;
         Ok(Self {
             secret: token.key,
             cluster_name: token.cluster_name,
@@ -64,7 +64,7 @@ impl GuestJoinLine {
             cluster_name: self.cluster_name.clone(),
             seeds: self.seeds.clone(),
         };
-        token.encode_as(KIND_GUEST)
+        token.encode_as(GUEST_LINE_FLAG)
     }
 
     /// Returns the seed of the guest's key pair.
@@ -116,7 +116,7 @@ mod tests {
         };
         let pass_key = net::host_key::fingerprint_of(&line.pass_key().0);
         assert_eq!(
-            [line.fingerprint(), pass_key].map(Fingerprint::short),
+            [line.fingerprint(), pass_key].map(Fingerprint::to_short_hex),
             ["4e4aabd7416e", "5c994b548b43"]
         );
         assert_ne!(line.host_key(), line.pass_key());

@@ -19,7 +19,7 @@ const RETIRED_KEYS_MAX: usize = 16;
 /// hosts that have not switched yet can still communicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Protection {
+pub enum EncryptionMode {
     /// Plain text is sent, and accepted.
     Open,
     /// Gossip is sent encrypted, and plain text is accepted.
@@ -68,7 +68,7 @@ pub struct KeyDocument {
     /// Number of changes to this document since the cluster was created.
     pub revision: u64,
     /// Whether gossip is encrypted, and whether plain text is accepted.
-    pub protection: Protection,
+    pub protection: EncryptionMode,
     /// The primary key, which encrypts outgoing gossip.
     key: Key,
     /// New key that is being distributed, but is not used for encryption yet.
@@ -92,9 +92,9 @@ impl KeyDocument {
         Self {
             revision: 0,
             protection: if is_open {
-                Protection::Open
+                EncryptionMode::Open
             } else {
-                Protection::Private
+                EncryptionMode::Private
             },
             key,
             next: None,
@@ -138,12 +138,12 @@ impl KeyDocument {
 
     /// Whether gossip in plain text is rejected.
     pub fn verifies_incoming(&self) -> bool {
-        self.protection == Protection::Private
+        self.protection == EncryptionMode::Private
     }
 
     /// Whether gossip is sent encrypted.
     pub fn verifies_outgoing(&self) -> bool {
-        self.protection != Protection::Open
+        self.protection != EncryptionMode::Open
     }
 
     /// Whether this document should replace `other`. All hosts pick the same winner among
@@ -156,7 +156,7 @@ impl KeyDocument {
 
     /// Whether a key rotation is unfinished, or gossip in plain text is still accepted.
     pub fn is_changing(&self) -> bool {
-        self.has_next_key() || self.has_old_keys() || self.protection != Protection::Private
+        self.has_next_key() || self.has_old_keys() || self.protection != EncryptionMode::Private
     }
 
     /// Whether a new key is being distributed, but is not used for encryption yet.
@@ -176,7 +176,7 @@ impl KeyDocument {
 
     /// Returns the next revision of the document, with the given encryption mode.
     #[must_use]
-    pub fn with_protection(&self, protection: Protection) -> Self {
+    pub fn with_protection(&self, protection: EncryptionMode) -> Self {
         Self {
             revision: self.revision + 1,
             protection,
@@ -268,7 +268,7 @@ pub(crate) const KEY_FORMAT_VERSION: u32 = 1;
 struct SerializedKeys {
     version: u32,
     revision: u64,
-    protection: Protection,
+    protection: EncryptionMode,
     key: String,
     next: Option<String>,
     old: Vec<String>,

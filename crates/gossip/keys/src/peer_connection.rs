@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     roster::Id,
-    token::Secret,
+    token::InvitationSecret,
     trust::{Peer, Rejection},
 };
 
@@ -63,7 +63,7 @@ pub(crate) struct Hello {
     pub(crate) expulsions: Option<Id>,
     /// The secret of an invitation. Sent only by a client that redeems it for the gossip keys.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) invitation: Option<Secret>,
+    pub(crate) invitation: Option<InvitationSecret>,
     /// The client's gossip address. Sent only when it [tests a join line](crate::join::trial_join).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) candidate: Option<SocketAddr>,

@@ -10,13 +10,13 @@ use sys::text::format_list_up_to;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    key_document::{KeyDocument, Protection},
+    key_document::{EncryptionMode, KeyDocument},
     roster::HostAction,
     store::{
         KeyStore, host_key_file,
         state_files::{self, KEYS_FILE},
     },
-    trust::{Rejection, Trust},
+    trust::{Rejection, TrustState},
 };
 
 /// Time after which a step of a key change counts as interrupted. Twice as long as a running
@@ -39,7 +39,7 @@ pub const INVITE_COMMAND: &str = "sudo sidecar invite";
 /// earlier run encrypted its gossip. Blocks.
 pub fn lost_join_line_problem(state_directory: &Path) -> Option<Problem> {
     let stored = state_files::read_stored_keys(state_directory).ok()??;
-    (stored.token.is_some() && stored.document.protection != Protection::Open).then(|| {
+    (stored.token.is_some() && stored.document.protection != EncryptionMode::Open).then(|| {
         Problem::failed("keys", "this host has lost its join line, and runs alone in plain text")
             .because("its state directory has the keys of a cluster")
             .fix(format!(
@@ -65,7 +65,7 @@ async fn report_unfinished_key_changes(store: &KeyStore) {
         let trust = trust_rx.borrow_and_update().clone();
         // An expulsion retires the old key automatically, so do not ask the operator to do it.
         reporter.set(old_key_problem(&trust.document).filter(|_| !trust.has_compromised_key()));
-        let is_other = |newer: &Arc<Trust>| {
+        let is_other = |newer: &Arc<TrustState>| {
             newer.document != trust.document
                 || newer.has_compromised_key() != trust.has_compromised_key()
         };
@@ -158,7 +158,7 @@ fn duplicate_host_key_problem(own: &str, members: &[Member]) -> Option<Problem> 
     })
 }
 
-fn compromised_key_problem(trust: &Trust) -> Option<Problem> {
+fn compromised_key_problem(trust: &TrustState) -> Option<Problem> {
     trust.has_compromised_key().then(|| {
         Problem::warning("keys", "an expelled host still has a valid key")
             .because("the key rotation after `sidecar expel` was interrupted, and the agents have not completed it yet")
@@ -190,7 +190,7 @@ fn interrupted_change_problem(document: &KeyDocument) -> Option<Problem> {
             .run("sudo sidecar join-token --rotate");
         return Some(problem);
     }
-    (document.protection == Protection::Mixed).then(|| {
+    (document.protection == EncryptionMode::Mixed).then(|| {
         Problem::warning("keys", "gossip in plain text is still accepted")
             .because(
                 "a switch between plain text and encryption was \
@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(remedies_after(long).await, ["finish"]);
         adopt(store.key_document().without_old_keys());
         assert_eq!(remedies_after(moment).await, [""; 0]);
-        adopt(store.key_document().with_protection(Protection::Mixed));
+        adopt(store.key_document().with_protection(EncryptionMode::Mixed));
         assert_eq!(remedies_after(moment).await, [""; 0]);
         assert_eq!(remedies_after(long).await, ["finish"]);
     }

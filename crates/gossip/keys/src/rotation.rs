@@ -22,9 +22,9 @@ use sys::{task::run_blocking_work, text::suggest};
 
 use crate::{
     exchange::{ExchangeError, ExchangeOutcome, SyncScope},
-    key_document::{KeyDocument, Protection},
+    key_document::{EncryptionMode, KeyDocument},
     store::{KeyStore, NotMemberError},
-    trust::Trust,
+    trust::TrustState,
 };
 
 /// Delay before an expulsion retires a key, so that all proxies get the new key and datagrams in
@@ -53,26 +53,26 @@ pub enum KeyChange {
 impl KeyChange {
     /// Returns the next key document to distribute once all hosts have the one in `trust`; `None`
     /// if the change is complete.
-    fn next_document(self, trust: &Trust) -> Result<Option<KeyDocument>, ChangeError> {
+    fn next_document(self, trust: &TrustState) -> Result<Option<KeyDocument>, ChangeError> {
         let document = &trust.document;
         let protection = document.protection;
         let next = match self {
             Self::Rotate => document
                 .has_next_key()
                 .then(|| document.with_next_key_as_primary()),
-            Self::Finish if document.has_next_key() => return Err(ChangeError::Unused),
-            Self::Finish if protection == Protection::Open => {
-                Some(document.with_protection(Protection::Mixed))
+            Self::Finish if document.has_next_key() => return Err(ChangeError::NewKeyNotInUse),
+            Self::Finish if protection == EncryptionMode::Open => {
+                Some(document.with_protection(EncryptionMode::Mixed))
             }
             Self::Finish => document.is_changing().then(|| {
                 let document = document.without_old_keys();
-                document.with_protection(Protection::Private)
+                document.with_protection(EncryptionMode::Private)
             }),
             Self::Expel => trust.next_expulsion_step(new_key()?),
             Self::Open => match protection {
-                Protection::Private => Some(document.with_protection(Protection::Mixed)),
-                Protection::Mixed => Some(document.with_protection(Protection::Open)),
-                Protection::Open => None,
+                EncryptionMode::Private => Some(document.with_protection(EncryptionMode::Mixed)),
+                EncryptionMode::Mixed => Some(document.with_protection(EncryptionMode::Open)),
+                EncryptionMode::Open => None,
             },
         };
         Ok(next)
@@ -83,7 +83,7 @@ impl KeyChange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyProblem {
     /// The host has failed or left, and may return.
-    Away,
+    Offline,
     /// The host is offline during an expulsion, and no member knows its host key.
     LockedOut,
     /// The host does not respond.
@@ -91,13 +91,13 @@ pub enum KeyProblem {
     /// The host shares no gossip key with this one.
     NoKey,
     /// The host's keys are operator-managed, and need a manual change.
-    Own(ManualKeysProblem),
+    ManualKeys(ManualKeysProblem),
     /// The host cannot save the new keys, and would lose them on restart.
     NotStored,
     /// The coordinating agent cannot save the new keys, and would lose them on restart.
     NotStoredHere,
     /// The host runs an older version without key rotation.
-    Older,
+    OutdatedVersion,
     /// The member is a Go Sidecar or another memberlist application.
     Foreign(Kind),
 }
@@ -141,7 +141,7 @@ impl fmt::Display for ManualKeysProblem {
 impl fmt::Display for KeyProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Away => f.write_str(
+            Self::Offline => f.write_str(
                 "is offline: it picks up the change if it returns before --finish, and cannot return with an old key afterwards",
             ),
             Self::LockedOut => f.write_str(
@@ -151,7 +151,7 @@ impl fmt::Display for KeyProblem {
             Self::NoKey => f.write_str(
                 "has no common key: set the join line from `sidecar join-token` on that host and restart its agent",
             ),
-            Self::Own(problem) => problem.fmt(f),
+            Self::ManualKeys(problem) => problem.fmt(f),
             Self::NotStored => f.write_str(
                 "has no writable SIDECAR_STATE_DIR: set the new join line \
                  from `sidecar join-token` on that host",
@@ -159,7 +159,7 @@ impl fmt::Display for KeyProblem {
             Self::NotStoredHere => f.write_str(
                 "cannot save the keys: make its SIDECAR_STATE_DIR writable, or run the command on another host",
             ),
-            Self::Older => f.write_str("runs a version without key rotation: upgrade it first"),
+            Self::OutdatedVersion => f.write_str("runs a version without key rotation: upgrade it first"),
             Self::Foreign(Kind::Go) => {
                 f.write_str("is a Go Sidecar, which cannot read encrypted gossip")
             }
@@ -173,7 +173,7 @@ impl KeyProblem {
     fn blocks(&self, change: KeyChange) -> bool {
         let loses_contact_now = !matches!(
             self,
-            Self::Away | Self::NotStored | Self::Own(ManualKeysProblem::EncryptsWithOld)
+            Self::Offline | Self::NotStored | Self::ManualKeys(ManualKeysProblem::EncryptsWithOld)
         );
         match change {
             // Finishing retires the old keys, which cuts off every host that still depends on them.
@@ -218,13 +218,13 @@ pub enum ChangeError {
     NoMember(#[from] NotMemberError),
     /// There is no change to finish.
     #[error("there is no key change to finish")]
-    Finished,
+    NothingToFinish,
     /// The new key is not in use yet.
     #[error("the new key is not in use yet: run `sidecar join-token --rotate` again first")]
-    Unused,
+    NewKeyNotInUse,
     /// The keys were changed elsewhere at the same time.
     #[error("another key change ran at the same time: run the command again")]
-    Overtaken,
+    ConcurrentChange,
     /// The operating system has no random numbers.
     #[error("cannot get random numbers from the operating system")]
     NoRandomness,
@@ -274,7 +274,7 @@ pub async fn change_keys(
         // rotation.
         if report.is_done && change == KeyChange::Rotate && document.primary() == previous.primary()
         {
-            return Err(ChangeError::Overtaken);
+            return Err(ChangeError::ConcurrentChange);
         }
         match next {
             Some(next) if !run.has_blocker(&report.problems) => {
@@ -284,7 +284,7 @@ pub async fn change_keys(
             _ => return Ok(report),
         }
     }
-    Err(ChangeError::Overtaken)
+    Err(ChangeError::ConcurrentChange)
 }
 
 /// The parameters of one call to [`change_keys`].
@@ -322,16 +322,16 @@ impl KeyChangeRun<'_> {
         let (document, next) = (trust.document.clone(), self.change.next_document(&trust)?);
         let first = match self.change {
             KeyChange::Rotate if next.is_none() => {
-                if document.protection != Protection::Private {
+                if document.protection != EncryptionMode::Private {
                     return Err(ChangeError::Unfinished);
                 }
                 let first = document.with_next_key(new_key()?);
                 Some(first.ok_or(ChangeError::Unfinished)?)
             }
-            KeyChange::Finish if next.is_none() => return Err(ChangeError::Finished),
+            KeyChange::Finish if next.is_none() => return Err(ChangeError::NothingToFinish),
             // Always take the first step, accepting plain text: hosts with operator-managed keys
             // can only be switched to plain text after all other hosts accept it.
-            KeyChange::Open if document.protection == Protection::Private => next,
+            KeyChange::Open if document.protection == EncryptionMode::Private => next,
             _ => None,
         };
         if let Some(first) = first {
@@ -348,7 +348,7 @@ impl KeyChangeRun<'_> {
             tokio::time::sleep(KEY_RETIREMENT_DELAY).await;
         }
         // The next round detects whether a concurrent change won.
-        let replace = move |trust: &mut Trust| {
+        let replace = move |trust: &mut TrustState| {
             if trust.document == before {
                 trust.document = new;
             }
@@ -374,7 +374,7 @@ impl KeyChangeRun<'_> {
             for (name, problem) in &mut problems {
                 let is_member = members.iter().any(|member| member.name == *name);
                 if matches!(problem, KeyProblem::Silent(_)) && !is_member {
-                    *problem = KeyProblem::Away;
+                    *problem = KeyProblem::Offline;
                 }
             }
             !self.has_blocker(&problems)
@@ -403,7 +403,7 @@ impl KeyChangeRun<'_> {
         let outcomes = store.exchange_with_all(members, SyncScope::Updates).await;
         let mut supplied = store.synced_followers();
         for (_, outcome) in &outcomes {
-            if let Ok(ExchangeOutcome::Shared(holding)) = outcome {
+            if let Ok(ExchangeOutcome::Synced(holding)) = outcome {
                 supplied.extend(holding.supplied.iter().cloned());
             }
         }
@@ -424,7 +424,7 @@ impl KeyChangeRun<'_> {
             .difference(&(&present | &supplied))
             .filter(|name| **name != own)
         {
-            report.add(name.clone(), Some(KeyProblem::Away));
+            report.add(name.clone(), Some(KeyProblem::Offline));
         }
         report.add(
             own,
@@ -442,8 +442,8 @@ impl KeyChangeRun<'_> {
         away: &mut BTreeSet<String>,
     ) -> Option<KeyProblem> {
         let own = match outcome {
-            ExchangeOutcome::OwnKeys(own) => own,
-            ExchangeOutcome::Shared(holding) => {
+            ExchangeOutcome::ManualKeys(own) => own,
+            ExchangeOutcome::Synced(holding) => {
                 away.extend(holding.absent);
                 return (!holding.survives_restart).then_some(KeyProblem::NotStored);
             }
@@ -459,7 +459,7 @@ impl KeyChangeRun<'_> {
             KeyChange::Finish if !own.verify_outgoing => ManualKeysProblem::SendsPlainText,
             _ => return None,
         };
-        Some(KeyProblem::Own(problem))
+        Some(KeyProblem::ManualKeys(problem))
     }
 }
 
@@ -475,7 +475,7 @@ impl ChangeReport {
 fn problem_of_error(member: &Member, error: ExchangeError) -> KeyProblem {
     match (member_meta::kind(&member.meta), error) {
         (Kind::Ours, ExchangeError::Compat(error)) if error.kind == JoinErrorKind::Unsupported => {
-            KeyProblem::Older
+            KeyProblem::OutdatedVersion
         }
         (Kind::Ours, ExchangeError::Compat(error)) if error.suggests_key_mismatch() => {
             KeyProblem::NoKey

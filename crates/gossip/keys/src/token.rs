@@ -32,8 +32,8 @@ const FLAG_PLAINTEXT_GOSSIP: u8 = 1;
 /// this flag, and so never send that traffic in plain text.
 const FLAG_PRIVATE: u8 = 2;
 /// Flags for the kind of join line. Older versions reject a guest's line.
-const KIND_HOST: u8 = 0;
-pub(crate) const KIND_GUEST: u8 = 4;
+const HOST_LINE_FLAG: u8 = 0;
+pub(crate) const GUEST_LINE_FLAG: u8 = 4;
 const CHECKSUM_BYTES: usize = 4;
 /// Minimum length after the prefix for a word to count as a token. Complete tokens are longer.
 const TOKEN_CHARS_MIN: usize = 24;
@@ -61,9 +61,9 @@ pub struct JoinToken {
 
 /// Secret of an invitation.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Secret(pub [u8; 16]);
+pub struct InvitationSecret(pub [u8; 16]);
 
-impl Secret {
+impl InvitationSecret {
     /// Returns a new secret.
     ///
     /// # Errors
@@ -74,7 +74,7 @@ impl Secret {
 }
 
 /// Hides the secret.
-impl fmt::Debug for Secret {
+impl fmt::Debug for InvitationSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(hidden)")
     }
@@ -84,7 +84,7 @@ impl fmt::Debug for Secret {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvitationCredentials {
     /// The secret that admits the host.
-    pub secret: Secret,
+    pub secret: InvitationSecret,
     /// Fingerprint of the inviter, the only host that may learn the secret.
     pub inviter: Fingerprint,
 }
@@ -156,7 +156,7 @@ impl JoinToken {
     pub fn invitation_credentials(&self) -> Option<InvitationCredentials> {
         let (secret, inviter) = self.key.secret_bytes().split_first_chunk()?;
         let invited = InvitationCredentials {
-            secret: Secret(*secret),
+            secret: InvitationSecret(*secret),
             inviter: Fingerprint(inviter.try_into().ok()?),
         };
         self.is_invitation.then_some(invited)
@@ -164,7 +164,7 @@ impl JoinToken {
 
     /// Returns the token as one word, without characters that a shell interprets.
     pub fn encode(&self) -> Zeroizing<String> {
-        self.encode_as(KIND_HOST)
+        self.encode_as(HOST_LINE_FLAG)
     }
 
     pub(crate) fn encode_as(&self, kind: u8) -> Zeroizing<String> {
@@ -191,7 +191,7 @@ impl JoinToken {
     /// # Errors
     /// If the text is no token, or not a complete one.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        Self::parse_as(KIND_HOST, text)
+        Self::parse_as(HOST_LINE_FLAG, text)
     }
 
     pub(crate) fn parse_as(kind: u8, text: &str) -> Result<Self, TokenError> {
@@ -212,9 +212,9 @@ impl JoinToken {
             _ => return Err(TokenError::Checksum),
         };
         let token = Self::decode(content).ok_or(TokenError::Format)?;
-        match content.first().map(|flags| flags & KIND_GUEST) {
+        match content.first().map(|flags| flags & GUEST_LINE_FLAG) {
             Some(found) if found == kind => Ok(token),
-            Some(KIND_GUEST) => Err(TokenError::OfGuest),
+            Some(GUEST_LINE_FLAG) => Err(TokenError::OfGuest),
             _ => Err(TokenError::OfHost),
         }
     }
@@ -226,7 +226,7 @@ impl JoinToken {
         let seeds = std::str::from_utf8(seeds).ok()?;
         let is_invitation = seeds.starts_with(',');
         let seeds = seeds.split(',').filter(|seed| !seed.is_empty());
-        (flags & !(FLAG_PLAINTEXT_GOSSIP | FLAG_PRIVATE | KIND_GUEST) == 0).then_some(())?;
+        (flags & !(FLAG_PLAINTEXT_GOSSIP | FLAG_PRIVATE | GUEST_LINE_FLAG) == 0).then_some(())?;
         Some(Self {
             key: Key::new(key).ok()?,
             is_invitation,
@@ -315,7 +315,7 @@ mod tests {
 
     fn invitation() -> (InvitationCredentials, JoinToken) {
         let invited = InvitationCredentials {
-            secret: Secret([1; 16]),
+            secret: InvitationSecret([1; 16]),
             inviter: Fingerprint([2; 16]),
         };
         let invitation = JoinToken {
@@ -347,7 +347,7 @@ mod tests {
         for known_flags in [flags_of_0_2, flags_of_0_3] {
             let parse = |text: &str| parse_as_released(text, known_flags);
             assert_eq!(parse(&invitation.encode()), expected(0));
-            assert_eq!(parse(&invitation.encode_as(KIND_GUEST)), None);
+            assert_eq!(parse(&invitation.encode_as(GUEST_LINE_FLAG)), None);
         }
         // A version without tunnels must refuse it, or it would send in plain text.
         invitation.is_private = true;

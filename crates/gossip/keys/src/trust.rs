@@ -29,7 +29,7 @@ const INVITATION_REUSE_WINDOW: Duration = Duration::from_secs(120);
 
 /// The access-control state that all agents of a cluster share.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trust {
+pub struct TrustState {
     /// The gossip keys.
     pub document: KeyDocument,
     /// The known hosts, invitations, expulsions and guests.
@@ -120,7 +120,7 @@ pub(crate) fn key_proofs<'a>(
     keys.map(pass).collect()
 }
 
-impl Trust {
+impl TrustState {
     /// Computes the passes (proofs of key possession) of `host` for all known keys. Retired keys
     /// are included, so that a peer that was offline during a key change can verify one.
     pub(crate) fn key_proofs(&self, host: Fingerprint) -> Vec<GossipKeyProof> {

@@ -23,8 +23,8 @@ pub use driver::{
     start_on_shared_port,
 };
 pub use node::{
-    CLUSTER_NAME_BYTES_MAX, ClusterId, Config, Event, LostMember, Member, Membership,
-    MembershipCodec, Priority, STREAM_USER_BYTES_MAX, Subnet, TcpOnlyMember,
+    BroadcastPriority, CLUSTER_NAME_BYTES_MAX, ClusterId, ClusterMembership, Config, Event,
+    LostMember, Member, MembershipCodec, STREAM_USER_BYTES_MAX, Subnet, TcpOnlyMember,
 };
 pub use wire::message::{NodeState, Versions};
 pub use wire::{Key, Keyring, KeyringError};

@@ -10,7 +10,7 @@ use super::simulated_cluster::SimulatedCluster;
 
 /// Wrong records, summed over all running hosts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Audit {
+pub(super) struct WrongRecordCounts {
     /// Number of (instance, host) pairs in which the instance runs, but the host does not list it
     /// or lists it with a wrong status.
     pub(super) lost: usize,
@@ -29,7 +29,7 @@ impl SimulatedCluster {
     }
 
     /// Compares all running hosts.
-    pub(super) fn audit(&self) -> Audit {
+    pub(super) fn audit(&self) -> WrongRecordCounts {
         let truth = self.actual_statuses();
         // Equal digests mean equal live records, so one snapshot of each digest is enough.
         let mut kinds: BTreeMap<u64, (&Snapshot, usize)> = BTreeMap::new();
@@ -38,7 +38,7 @@ impl SimulatedCluster {
             let kind = kinds.entry(snapshot.digest.root());
             kind.or_insert((snapshot, 0)).1 += 1;
         }
-        let mut audit = Audit::default();
+        let mut audit = WrongRecordCounts::default();
         for (snapshot, hosts) in kinds.into_values() {
             let mut right = 0;
             for service in snapshot.services().filter(|record| !record.is_tombstone()) {

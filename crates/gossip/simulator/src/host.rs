@@ -16,7 +16,7 @@ use cluster_state::{
     join::{self, RETRY_INTERVAL_MAX},
     member_meta,
     replica::Replica,
-    state_machine::{Action, ClusterMachine, Counters},
+    state_machine::{Action, ClusterCounters, ClusterMachine},
     sync::anti_entropy,
 };
 use health::LocalUpdate;
@@ -99,7 +99,11 @@ impl SimulatedHost {
         let mut host = Self {
             id: settings.id,
             name: replica.hostname().to_owned(),
-            core: ClusterMachine::new(replica, Arc::new(Counters::default()), settings.id as u64),
+            core: ClusterMachine::new(
+                replica,
+                Arc::new(ClusterCounters::default()),
+                settings.id as u64,
+            ),
             own,
             clock: settings.clock,
             seeds: settings.seeds,
@@ -332,7 +336,7 @@ impl Application for SimulatedHost {
         Self {
             id: self.id,
             name: self.name.clone(),
-            core: ClusterMachine::new(replica, Arc::new(Counters::default()), seed),
+            core: ClusterMachine::new(replica, Arc::new(ClusterCounters::default()), seed),
             own: self.own.clone(),
             clock: self.clock,
             seeds: self.seeds.clone(),

@@ -34,7 +34,7 @@ use ::sys::process::process_stats;
 use self::{
     options::Options,
     progress::Progress,
-    report::{Report, Settings, Totals},
+    report::{Report, RunSettings, RunTotals},
     simulated_cluster::{ClusterSettings, SimulatedCluster},
 };
 
@@ -79,7 +79,7 @@ fn simulate(options: &Options, progress: scenario::OnProgress<'_>) -> anyhow::Re
     let (audit, sent) = (cluster.audit(), cluster.traffic());
     let spread = cluster.watch.borrow().spread();
     Ok(Report {
-        settings: Settings {
+        settings: RunSettings {
             hosts,
             services_per_host: services,
             network: options.network,
@@ -90,7 +90,7 @@ fn simulate(options: &Options, progress: scenario::OnProgress<'_>) -> anyhow::Re
         phases,
         spread,
         traffic,
-        totals: Totals {
+        totals: RunTotals {
             datagrams: sent.datagrams,
             bytes: sent.bytes(),
             streams: sent.streams,

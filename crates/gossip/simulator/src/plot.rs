@@ -11,7 +11,7 @@ mod tests;
 use axis::Axis;
 
 use super::{
-    report::{Load, Report, Spread, TrafficSample},
+    report::{LoadDistribution, Report, Spread, TrafficSample},
     units,
 };
 
@@ -151,7 +151,10 @@ impl Canvas {
 
 /// Returns one rate of the samples over time. Neighbouring samples are merged to their largest
 /// value, so that at most `POINTS_MAX` remain and no peak is lost.
-fn downsample_to_peaks(samples: &[TrafficSample], rate: fn(&Load) -> f64) -> Vec<(f64, f64)> {
+fn downsample_to_peaks(
+    samples: &[TrafficSample],
+    rate: fn(&LoadDistribution) -> f64,
+) -> Vec<(f64, f64)> {
     let peak = |samples: &[TrafficSample]| {
         let rates = samples
             .iter()

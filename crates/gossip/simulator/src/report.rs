@@ -24,7 +24,7 @@ pub use spread::SpreadRecorder;
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Report {
     /// Settings of the simulation.
-    pub settings: Settings,
+    pub settings: RunSettings,
     /// The phases in which the scenario waited for an event, in order.
     pub phases: Vec<Phase>,
     /// Spread of the changes; `None` if the scenario makes none.
@@ -32,7 +32,7 @@ pub struct Report {
     /// Traffic over the run, ordered by time.
     pub traffic: Vec<TrafficSample>,
     /// Sums over the whole run.
-    pub totals: Totals,
+    pub totals: RunTotals,
 }
 
 impl Report {
@@ -48,7 +48,7 @@ impl Report {
 
 /// Settings of the simulation. Together with the program's version, they reproduce the run.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Settings {
+pub struct RunSettings {
     /// Number of hosts, each with an agent.
     pub hosts: usize,
     /// Services per host.
@@ -63,7 +63,7 @@ pub struct Settings {
     pub virtual_s: f64,
 }
 
-impl Settings {
+impl RunSettings {
     /// Describes the cluster for people.
     pub(super) fn describe_cluster(&self) -> String {
         let hosts = units::format_count_with_noun(self.hosts, "host");
@@ -172,12 +172,12 @@ pub struct TrafficSample {
     /// End of the window, in virtual seconds since the start of the run.
     pub at_s: f64,
     /// Bytes sent per host and second of the window.
-    pub bytes_per_host_per_s: Load,
+    pub bytes_per_host_per_s: LoadDistribution,
 }
 
 /// Distribution of a load over the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Load {
+pub struct LoadDistribution {
     /// Mean over hosts.
     pub mean: f64,
     /// The 99th percentile of the hosts' loads.
@@ -202,7 +202,7 @@ impl TrafficSample {
         let per_s = |bytes: f64| bytes / window.as_secs_f64();
         Some(Self {
             at_s: at.as_secs_f64(),
-            bytes_per_host_per_s: Load {
+            bytes_per_host_per_s: LoadDistribution {
                 mean: per_s(sum as f64 / hosts as f64),
                 p99: per_s(p99 as f64),
                 max: per_s(max as f64),
@@ -213,7 +213,7 @@ impl TrafficSample {
 
 /// Sums over the whole run and all hosts. Sent traffic is counted even if it is lost.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
-pub struct Totals {
+pub struct RunTotals {
     /// Datagrams sent.
     pub datagrams: u64,
     /// Bytes sent, in datagrams and streams.

@@ -4,7 +4,7 @@
 //! whether to use them, as only it knows whether the output is a terminal.
 
 use super::{
-    report::{Report, Spread, Totals},
+    report::{Report, RunTotals, Spread},
     units,
 };
 
@@ -112,7 +112,7 @@ impl Table {
         }
     }
 
-    fn write_totals(&mut self, totals: &Totals) {
+    fn write_totals(&mut self, totals: &RunTotals) {
         self.write_heading("In total", &["number", "bytes"]);
         let datagram_bytes = totals.bytes.saturating_sub(totals.bytes_by_stream);
         for (name, number, bytes) in [
@@ -218,7 +218,7 @@ mod tests {
             spread: None,
             phases: Vec::new(),
             traffic: Vec::new(),
-            totals: Totals::default(),
+            totals: RunTotals::default(),
             ..sample()
         };
         expect![[r#"

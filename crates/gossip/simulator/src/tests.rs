@@ -15,7 +15,7 @@ use memberlist::sim::Faults;
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
-use super::{audit::Audit, simulated_cluster::*, *};
+use super::{audit::WrongRecordCounts, simulated_cluster::*, *};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Time to recover after the last fault: seeds are retried every 60 s.
@@ -150,7 +150,7 @@ impl FaultRun {
     }
 
     /// Ends all faults, waits, and audits the cluster.
-    fn end(&mut self) -> (bool, Audit) {
+    fn end(&mut self) -> (bool, WrongRecordCounts) {
         self.cluster.network.clear_link_faults();
         self.cluster.network.set_faults(Faults::default());
         while !self.down.is_empty() {
@@ -219,7 +219,7 @@ fn all_hosts_list_running_services_after_any_fault() {
             }
         }
         let (has_converged, audit) = run.end();
-        if !has_converged || audit != Audit::default() {
+        if !has_converged || audit != WrongRecordCounts::default() {
             bad.push((seed, has_converged, audit));
             if bad.len() <= FULL_LOGS_MAX {
                 let log = run.log.join("\n");
@@ -410,7 +410,7 @@ fn dropped_tombstone_does_not_let_an_older_record_return() {
 
     cluster.network.heal_partition();
     let begin = cluster.elapsed();
-    while !cluster.has_converged() || cluster.audit() != Audit::default() {
+    while !cluster.has_converged() || cluster.audit() != WrongRecordCounts::default() {
         cluster.network.run_for(Duration::from_millis(50));
         for host in 0..HOSTS - 1 {
             assert_ne!(status(&cluster, host), Some(catalog::Status::Alive));

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use sys::lock;
 
 use crate::{
-    hour::Sample,
+    hour::DataPlaneSample,
     table::{CallerKind, CallerRow, TrafficTable},
 };
 
@@ -33,7 +33,7 @@ pub struct GuestCalls {
 }
 
 /// Builds a guest's report from one sample of its proxy.
-pub(crate) fn report_from_sample(sample: &Sample) -> Vec<GuestCalls> {
+pub(crate) fn report_from_sample(sample: &DataPlaneSample) -> Vec<GuestCalls> {
     let mut both = sample.calls.clone();
     both.add(sample.open.rows());
     let count = |sum: u64| u32::try_from(sum).unwrap_or(u32::MAX);
@@ -59,7 +59,7 @@ pub(crate) struct GuestReports {
 
 impl GuestReports {
     /// Moves the reported calls into a sample.
-    pub(crate) fn add_to(&mut self, sample: &mut Sample) {
+    pub(crate) fn add_to(&mut self, sample: &mut DataPlaneSample) {
         sample.calls.add(std::mem::take(&mut self.calls).rows());
         for (_, open) in self.connected.values() {
             sample.open.add(open.rows());
@@ -137,7 +137,7 @@ mod tests {
     fn calls_count_once_and_open_connections_while_the_guest_lasts() {
         let reports = Arc::<Mutex<GuestReports>>::default();
         let read = || {
-            let mut sample = Sample::default();
+            let mut sample = DataPlaneSample::default();
             lock(&reports).add_to(&mut sample);
             sample
         };

@@ -47,7 +47,7 @@ struct TimeSlice {
 
 /// Result of reading all data planes once.
 #[derive(Debug, Default)]
-pub(crate) struct Sample {
+pub(crate) struct DataPlaneSample {
     /// Calls since the previous sample, without open connections.
     pub(crate) calls: TrafficTable,
     pub(crate) open: TrafficTable,
@@ -84,7 +84,7 @@ impl TrafficHistory {
         }
     }
 
-    pub(crate) fn record(&mut self, at: Instant, sample: Sample) {
+    pub(crate) fn record(&mut self, at: Instant, sample: DataPlaneSample) {
         let length = at - std::mem::replace(&mut self.end, at);
         (self.open, self.trouble) = (sample.open.into(), sample.trouble);
         let mut kept = VecDeque::from([TimeSlice::new(length, &sample.calls)]);
@@ -206,7 +206,7 @@ mod tests {
         caller: &str,
         total: u64,
     ) {
-        let mut sample = Sample::default();
+        let mut sample = DataPlaneSample::default();
         for service in services {
             sample
                 .calls
@@ -263,7 +263,7 @@ mod tests {
     fn many_instances_shorten_only_their_own_time() {
         let mut hour = TrafficHistory::new(Instant::now());
         for _ in 0..60 {
-            let mut sample = Sample::default();
+            let mut sample = DataPlaneSample::default();
             let row = sample.calls.row_or_insert("web", Unit::Requests);
             row.instances.extend((0..500).map(|number| InstanceRow {
                 id: format!("{number:01000}"),

@@ -8,7 +8,7 @@ use std::{
 };
 
 use catalog::Snapshot;
-use discovery::{CallerIndex, CallerKey, Sources};
+use discovery::{CallerIndex, CallerKey, DiscoveryStatus};
 use proxy::{
     calls::{
         CallSource, CounterReadContext, Histogram, InstanceCallCounts, SourceCallCounts,
@@ -25,9 +25,9 @@ use tokio::{
 
 use crate::{
     guests::{self, GuestCalls, GuestTraffic},
-    hour::{Sample, TrafficHistory},
+    hour::{DataPlaneSample, TrafficHistory},
     table::{CallerKind, CallerRow, InstanceRow},
-    totals::{ServiceTotals, Totals},
+    totals::{ServiceTotals, TotalsByService},
 };
 
 /// Minimum interval between two periodic samples. Between this and [`SAMPLE_INTERVAL_MAX`], the
@@ -50,7 +50,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone)]
 pub struct HostTraffic {
     hour_tx: watch::Sender<TrafficHistory>,
-    totals: Arc<Mutex<Totals>>,
+    totals: Arc<Mutex<TotalsByService>>,
     guests: Arc<Mutex<guests::GuestReports>>,
     /// Asks the recorder to take a sample.
     wanted: Arc<Notify>,
@@ -62,7 +62,7 @@ pub struct Recorder {
     /// The published view, which contains the catalog and the routes.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// Discovery's view of this host's containers, used to identify callers.
-    pub sources_rx: watch::Receiver<Sources>,
+    pub sources_rx: watch::Receiver<DiscoveryStatus>,
     /// Handle for reading the call counters of this host's data planes.
     pub planes: Reports,
     /// On a guest: the channel that takes each sample's call counts, to be sent to the member.
@@ -151,7 +151,7 @@ impl Recorder {
             lock(&traffic.totals).record(&calls, &newest.routes);
             let containers = self.wait_for_caller_names(&calls, &unnamed).await;
             unnamed = unnamed_sources(&calls, &containers);
-            let mut sample = Sample {
+            let mut sample = DataPlaneSample {
                 trouble,
                 ..build_sample(&calls, &containers, &view.catalog.hostname)
             };
@@ -238,7 +238,7 @@ fn unnamed_sources(calls: &[SourceCallCounts], containers: &CallerIndex) -> BTre
     origins.collect()
 }
 
-fn idle_caller(kind: CallerKind, name: &str) -> CallerRow {
+fn empty_caller_row(kind: CallerKind, name: &str) -> CallerRow {
     CallerRow {
         kind,
         name: name.to_owned(),
@@ -248,8 +248,12 @@ fn idle_caller(kind: CallerKind, name: &str) -> CallerRow {
 
 /// Groups calls by service and caller: those since the last sample go into `calls`, the current
 /// state into `open`.
-fn build_sample(calls: &[SourceCallCounts], containers: &CallerIndex, host: &str) -> Sample {
-    let mut sample = Sample::default();
+fn build_sample(
+    calls: &[SourceCallCounts],
+    containers: &CallerIndex,
+    host: &str,
+) -> DataPlaneSample {
+    let mut sample = DataPlaneSample::default();
     for calls in calls {
         let (kind, name) = match caller_name(calls.source, containers) {
             Some(service) => (CallerKind::Service, service),
@@ -260,7 +264,7 @@ fn build_sample(calls: &[SourceCallCounts], containers: &CallerIndex, host: &str
             let row = sample.open.row_or_insert(&calls.service, calls.unit);
             row.add(&CallerRow {
                 open: calls.open,
-                ..idle_caller(kind, name)
+                ..empty_caller_row(kind, name)
             });
         }
         if calls.waiting.count() > 0 {
@@ -273,7 +277,7 @@ fn build_sample(calls: &[SourceCallCounts], containers: &CallerIndex, host: &str
             row.add(&CallerRow {
                 total: calls.total,
                 errors: calls.errors,
-                ..idle_caller(kind, name)
+                ..empty_caller_row(kind, name)
             });
             row.unseen.add(calls.unseen);
             if calls.unseen == UndetectableErrors::ALL_KERNEL_PLANE_ERRORS {
@@ -292,7 +296,7 @@ fn build_sample(calls: &[SourceCallCounts], containers: &CallerIndex, host: &str
     sample
 }
 
-fn add_instance(sample: &mut Sample, calls: InstanceCallCounts, catalog: &Snapshot) {
+fn add_instance(sample: &mut DataPlaneSample, calls: InstanceCallCounts, catalog: &Snapshot) {
     let name = calls.name;
     let unit = Unit::default();
     // The record of a removed instance is kept for hours, so its version is still known.
@@ -369,7 +373,7 @@ mod tests {
 
     fn start(takes: Duration) -> (HostTraffic, Arc<AtomicU64>) {
         let (traffic, readings) = (HostTraffic::default(), Arc::<AtomicU64>::default());
-        let sources_tx = watch::Sender::new(Sources::default());
+        let sources_tx = watch::Sender::new(DiscoveryStatus::default());
         let recorder = Recorder {
             views_rx: watch::channel(Arc::new(View::empty("here", "lab"))).1,
             sources_rx: sources_tx.subscribe(),

@@ -20,9 +20,9 @@ pub struct ServiceTotals {
 /// Call and error totals by service name, for the services that are routed or appear in the latest
 /// sample.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Totals(pub(crate) BTreeMap<String, ServiceTotals>);
+pub(crate) struct TotalsByService(pub(crate) BTreeMap<String, ServiceTotals>);
 
-impl Totals {
+impl TotalsByService {
     /// Adds a sample, and forgets the services that have neither an entry in it nor a route.
     pub(crate) fn record(&mut self, reading: &[SourceCallCounts], routes: &Routes) {
         let mut current: HashSet<_> = routed_services(routes).collect();
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn service_has_a_total_from_its_route_until_it_is_forgotten() {
-        let (mut totals, mut routes) = (Totals::default(), Routes::default());
+        let (mut totals, mut routes) = (TotalsByService::default(), Routes::default());
         let service = "web".to_owned();
         let failed = [SourceCallCounts {
             service: service.clone(),

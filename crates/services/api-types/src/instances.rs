@@ -160,7 +160,7 @@ impl Instance {
     /// Converts a catalog record. `snapshot` determines whether its host is dead.
     pub fn from_record(snapshot: &Snapshot, record: &Service) -> Self {
         Self {
-            down: snapshot.is_down(record),
+            down: snapshot.is_lost_with_dead_host(record),
             ..record.into()
         }
     }

@@ -9,7 +9,7 @@ pub use docker::HostAddress;
 
 /// A published TCP port: a host port that Docker forwards to a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Binding {
+pub struct PublishedTcpPort {
     /// The port inside the container.
     pub container_port: u16,
     /// The host addresses on which the port is published.
@@ -20,7 +20,7 @@ pub struct Binding {
     pub container_ips: Vec<IpAddr>,
 }
 
-impl Binding {
+impl PublishedTcpPort {
     /// Whether connections to this port of this host address use the binding.
     pub fn accepts(&self, address: IpAddr, port: u16) -> bool {
         self.port == port && self.host.covers(address)

@@ -19,7 +19,7 @@ const FINISHED_LEASES_MAX: usize = 4096;
 /// that are not announced as services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CallerIndex {
-    leases: BTreeMap<CallerKey, Vec<Lease>>,
+    leases: BTreeMap<CallerKey, Vec<CallerKeyLease>>,
     pub(crate) has_host_network: bool,
 }
 
@@ -32,7 +32,7 @@ pub enum CallerKey {
 
 /// The period during which one container held an IP address or cgroup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Lease {
+struct CallerKeyLease {
     /// Full container ID.
     container: String,
     name: String,
@@ -45,7 +45,7 @@ struct Lease {
 pub(crate) struct RunningCaller {
     /// The container's service name.
     pub(crate) name: String,
-    pub(crate) origins: BTreeSet<CallerKey>,
+    pub(crate) caller_keys: BTreeSet<CallerKey>,
     /// The earliest time at which the container can have acquired any new entry of `origins`.
     pub(crate) since: SystemTime,
 }
@@ -86,7 +86,7 @@ impl CallerIndex {
             for lease in leases.iter_mut().filter(|lease| lease.until.is_none()) {
                 match running.get(lease.container.as_str()) {
                     None if !is_complete => continue,
-                    Some(container) if container.origins.contains(origin) => {
+                    Some(container) if container.caller_keys.contains(origin) => {
                         if lease.name == container.name {
                             continue;
                         }
@@ -98,11 +98,12 @@ impl CallerIndex {
             }
         }
         for (id, container) in running {
-            for origin in &container.origins {
+            for origin in &container.caller_keys {
                 let leases = self.leases.entry(*origin).or_default();
-                let is_current = |lease: &Lease| lease.until.is_none() && lease.container == *id;
+                let is_current =
+                    |lease: &CallerKeyLease| lease.until.is_none() && lease.container == *id;
                 if !leases.iter().any(is_current) {
-                    leases.push(Lease {
+                    leases.push(CallerKeyLease {
                         container: (*id).to_owned(),
                         name: container.name.clone(),
                         since: container.since,
@@ -168,7 +169,7 @@ mod tests {
     fn running(name: &str, group: u64, since: u64) -> BTreeMap<&str, RunningCaller> {
         let container = RunningCaller {
             name: name.to_owned(),
-            origins: [CallerKey::Address(IP), CallerKey::ControlGroup(group)].into(),
+            caller_keys: [CallerKey::Address(IP), CallerKey::ControlGroup(group)].into(),
             since: at(since),
         };
         [(name, container)].into()
@@ -206,10 +207,10 @@ mod tests {
         let mut containers = CallerIndex::default();
         let mut many = running("web", 0, 0);
         let groups = (1..FINISHED_LEASES_MAX as u64).map(CallerKey::ControlGroup);
-        many.get_mut("web").unwrap().origins.extend(groups);
+        many.get_mut("web").unwrap().caller_keys.extend(groups);
         containers.update(&running("job", u64::MAX, 0), true, at(0));
         containers.update(&many, true, at(1));
-        many.get_mut("web").unwrap().origins.clear();
+        many.get_mut("web").unwrap().caller_keys.clear();
         many.append(&mut running("db", 0, 2));
         containers.update(&many, true, at(2));
         assert_eq!(containers.name_by_cgroup(u64::MAX), None);

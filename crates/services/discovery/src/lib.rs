@@ -15,7 +15,7 @@ mod supervise;
 pub use ::docker::EngineHealth;
 pub use containers::{CallerIndex, CallerKey};
 pub use diagnostic::{ContainerEdit, Diagnostic, TroubleshootingHints};
-pub use status::{Remarked, SourceStatus, Sources, rfc3339_from_now};
+pub use status::{DiscoveryStatus, Remarked, SourceStatus, rfc3339_from_now};
 pub use supervise::{detect_available, run};
 
 use std::{
@@ -27,7 +27,7 @@ use std::{
 use catalog::{LocalHost, Port, Service, Timestamp};
 use tokio::sync::watch;
 
-use self::binding::Binding;
+use self::binding::PublishedTcpPort;
 use net::http_client::without_credentials;
 use sys::text::invisible::is_invisible;
 
@@ -95,7 +95,7 @@ pub struct Instance {
     /// URL of the instance's webhook, which is notified of every change in the cluster.
     pub listener: Option<String>,
     /// Public TCP ports of a container, in order of the container port; empty for other instances.
-    pub bindings: Vec<Binding>,
+    pub bindings: Vec<PublishedTcpPort>,
     /// TCP ports inside a container, published or only exposed; empty for other instances, and for
     /// a worker that uses none.
     pub container_ports: BTreeSet<u16>,
@@ -273,7 +273,7 @@ impl fmt::Debug for CheckHeaders {
 }
 
 /// Webhooks of this host's instances: URL by name.
-pub type Listeners = BTreeMap<String, String>;
+pub type WebhookUrls = BTreeMap<String, String>;
 
 /// The URL of an instance's webhook; the path is that of Go Sidecar.
 pub fn listener_url(ip: &str, port: u16) -> String {
@@ -338,7 +338,7 @@ pub type SourceSender = tokio::sync::mpsc::Sender<(SourceName, SourceEvent)>;
 
 /// Settings of all discovery sources.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct DiscoverySettings {
     /// Address of the Docker daemon.
     pub docker: docker::EngineEndpoint,
     /// How a container's service name is derived.
@@ -360,7 +360,7 @@ pub struct Settings {
     /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
     pub has_gossip_key: bool,
     /// Publishes the status of the discovery sources.
-    pub status_tx: watch::Sender<Sources>,
+    pub status_tx: watch::Sender<DiscoveryStatus>,
     /// Shares with routing the ports that this host's containers publish, and the network
     /// namespaces of containers that the host cannot reach directly.
     pub host_tx: watch::Sender<LocalHost>,

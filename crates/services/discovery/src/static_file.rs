@@ -37,7 +37,7 @@ pub use self::dns_names::DnsNames;
 use self::schema::{List, StaticTarget};
 use super::{
     CheckHeaders, CheckSpec, Instance, SourceEvent, SourceName, SourceSender, listener_url,
-    status::{Sources, StatusReporter},
+    status::{DiscoveryStatus, StatusReporter},
 };
 use sys::{
     files::{file_watcher::FileWatcher, user_file},
@@ -326,7 +326,7 @@ pub async fn read(config: &StaticConfig) -> Result<StaticServices, StaticError> 
 pub async fn run(
     config: StaticConfig,
     names: DnsNames,
-    sources_tx: watch::Sender<Sources>,
+    sources_tx: watch::Sender<DiscoveryStatus>,
     reload_rx: watch::Receiver<u64>,
     events_tx: SourceSender,
     shutdown: CancellationToken,

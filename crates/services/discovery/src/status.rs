@@ -30,7 +30,7 @@ const FORMER_CONTAINER_NAMES_MAX: usize = 256;
 
 /// The status of all sources.
 #[derive(Debug, Clone, Default)]
-pub struct Sources {
+pub struct DiscoveryStatus {
     /// The status of each source that was started.
     pub sources: BTreeMap<SourceName, SourceStatus>,
     /// The Docker containers, indexed to identify callers.
@@ -86,7 +86,7 @@ pub struct Remarked {
     pub remarks: Vec<String>,
 }
 
-impl Sources {
+impl DiscoveryStatus {
     /// Returns the diagnostics of all subjects.
     pub fn diagnostics(&self) -> Vec<Remarked> {
         self.remarks.values().cloned().collect()
@@ -108,7 +108,7 @@ impl Sources {
 }
 
 #[cfg(test)]
-impl Sources {
+impl DiscoveryStatus {
     /// The part of `/api/v2/local` about the sources.
     pub(crate) fn to_json(&self) -> serde_json::Value {
         let sources = self.sources.iter();
@@ -123,7 +123,7 @@ impl Sources {
 #[derive(Debug)]
 pub(crate) struct StatusReporter {
     name: SourceName,
-    sources_tx: watch::Sender<Sources>,
+    sources_tx: watch::Sender<DiscoveryStatus>,
     pub(crate) outage: Reporter,
     /// One problem reporter for each container, pod or file, by its key.
     subjects: HashMap<String, Reporter>,
@@ -131,7 +131,7 @@ pub(crate) struct StatusReporter {
 
 impl StatusReporter {
     /// A reporter for a source that is listing its instances.
-    pub(crate) fn new(name: SourceName, sources_tx: watch::Sender<Sources>) -> Self {
+    pub(crate) fn new(name: SourceName, sources_tx: watch::Sender<DiscoveryStatus>) -> Self {
         sources_tx.send_modify(|sources| drop(sources.sources.remove(&name)));
         let (outage, subjects) = Default::default();
         let reporter = Self {
@@ -295,8 +295,8 @@ pub fn rfc3339_from_now(from_now: Duration) -> String {
 mod tests {
     use super::*;
 
-    fn reporter() -> (StatusReporter, watch::Receiver<Sources>) {
-        let (sources_tx, sources_rx) = watch::channel(Sources::default());
+    fn reporter() -> (StatusReporter, watch::Receiver<DiscoveryStatus>) {
+        let (sources_tx, sources_rx) = watch::channel(DiscoveryStatus::default());
         (
             StatusReporter::new(SourceName::Docker, sources_tx),
             sources_rx,

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::{
-    Settings, SourceName, SourceSender,
+    DiscoverySettings, SourceName, SourceSender,
     docker::{self, DockerConfig, EngineEndpoint, EngineError},
     kubernetes,
     static_file::{self, DnsNames, StaticConfig},
@@ -55,7 +55,7 @@ async fn has_docker_daemon(endpoint: &EngineEndpoint, resolver: &Resolver) -> bo
 /// Runs the discovery `sources` until `shutdown`. If `automatic` is set, also starts sources that
 /// become available later.
 pub async fn run(
-    settings: Settings,
+    settings: DiscoverySettings,
     sources: Vec<SourceName>,
     automatic: bool,
     resolver: Resolver,
@@ -88,7 +88,7 @@ pub async fn run(
 
 #[derive(Clone)]
 struct Supervisor {
-    settings: Settings,
+    settings: DiscoverySettings,
     resolver: Resolver,
     events_tx: SourceSender,
     shutdown: CancellationToken,

@@ -440,7 +440,7 @@ fn guess_kind(args: &str) -> &'static str {
 impl CheckPlan {
     fn set_policy(&mut self, instance: &Instance) {
         let spec = &instance.check;
-        let (policy, bad) = policy::from_spec(spec, self.policy);
+        let (policy, bad) = policy::parse_policy(spec, self.policy);
         self.policy = policy;
         self.notices.extend(bad);
         if !self.check.has_constant_result() {

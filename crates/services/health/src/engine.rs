@@ -31,7 +31,7 @@ use super::{
     check::{self, Check, CheckDefaults, CheckKind, CheckPlan},
     flap_damping::{CheckState, DAMPING_RULE_TEXT},
     inventory::{Inventory, InventoryChange},
-    listening::{ExaminationResult, ListenFault},
+    listening::{ListenDiagnosis, ListenFault},
     nat::NatPorts,
     probe::{Probe, ProbeFailure, ProbeSuccess},
 };
@@ -111,8 +111,8 @@ struct HealthChecker<P> {
     shortage: RepeatedFailure,
     shortage_reporter: Reporter,
     reports_tx: mpsc::Sender<TaskReport>,
-    examined_tx: mpsc::Sender<ExaminationResult>,
-    examined_rx: mpsc::Receiver<ExaminationResult>,
+    examined_tx: mpsc::Sender<ListenDiagnosis>,
+    examined_rx: mpsc::Receiver<ListenDiagnosis>,
     updates_tx: mpsc::Sender<LocalUpdate>,
 }
 
@@ -407,7 +407,7 @@ impl<P: Probe> HealthChecker<P> {
         has_changed.then(|| monitored.to_local_update())
     }
 
-    fn handle_listen_diagnosis(&mut self, examined: ExaminationResult) {
+    fn handle_listen_diagnosis(&mut self, examined: ListenDiagnosis) {
         if let Some(monitored) = self.monitored.get_mut(&examined.id)
             && monitored.generation == examined.generation
             && monitored.examination.is_some()

@@ -110,7 +110,7 @@ async fn call_health_check(
         return Err(GrpcError::Answer { reason });
     }
     // A call that fails at once has its status in the headers.
-    status_of(response.headers()).unwrap_or(Ok(()))?;
+    parse_grpc_status(response.headers()).unwrap_or(Ok(()))?;
     let kind = response.headers().get(CONTENT_TYPE);
     if !kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
         let reason = format!("its content type is {kind:?}, not application/grpc");
@@ -119,7 +119,7 @@ async fn call_health_check(
     let (message, trailers) = deadline
         .within(waiting, read_response(response.into_body()))
         .await??;
-    match status_of(&trailers) {
+    match parse_grpc_status(&trailers) {
         Some(status) => status?,
         None => {
             let reason = "it ended without a gRPC status".to_owned();
@@ -193,7 +193,7 @@ async fn read_response(mut body: Incoming) -> Result<(Bytes, HeaderMap), GrpcErr
 }
 
 /// Status of the call, if these headers or trailers contain one.
-fn status_of(headers: &HeaderMap) -> Option<Result<(), GrpcError>> {
+fn parse_grpc_status(headers: &HeaderMap) -> Option<Result<(), GrpcError>> {
     let number = headers.get("grpc-status")?.to_str().unwrap_or("?");
     if number == "0" {
         return Some(Ok(()));

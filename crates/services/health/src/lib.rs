@@ -43,9 +43,9 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::probe::Prober;
-pub use self::status::{CheckEvidence, CheckResults, CheckStatus, Checks, Damped};
+pub use self::status::{CheckEvidence, CheckStatus, CheckStatuses, CheckTotals, Damped};
 pub use self::{check::check_diagnostics, engine::preview_check_status};
-use discovery::{Listeners, SourceEvent, SourceName};
+use discovery::{SourceEvent, SourceName, WebhookUrls};
 use net::connector::Dialer;
 use sys::subprocess::reaper::ProcessReaper;
 
@@ -104,12 +104,12 @@ pub struct HealthConfig {
     /// than the interval delays the detection of a hanging instance.
     pub timeout: Duration,
     /// Publishes the status of the checks.
-    pub status_tx: watch::Sender<Checks>,
+    pub status_tx: watch::Sender<CheckStatuses>,
     /// Publishes the ports that are reached locally behind NAT ([`LocalHost::local_ports`]), and
     /// the addresses whose checks fail ([`LocalHost::failing_targets`]).
     pub host_tx: watch::Sender<LocalHost>,
     /// Publishes the instances' event listeners (webhooks).
-    pub listeners_tx: watch::Sender<Listeners>,
+    pub listeners_tx: watch::Sender<WebhookUrls>,
     /// Cancelled when the host is about to shut down. All instances then count as stopping.
     pub withdrawal: CancellationToken,
 }

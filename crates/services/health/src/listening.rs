@@ -53,7 +53,7 @@ pub(super) struct ListenFault {
 /// The result of examining a container's listening sockets. `generation` identifies the check task
 /// that it belongs to.
 #[derive(Debug)]
-pub(super) struct ExaminationResult {
+pub(super) struct ListenDiagnosis {
     pub(super) id: String,
     pub(super) generation: u64,
     pub(super) fault: Option<ListenFault>,
@@ -61,7 +61,7 @@ pub(super) struct ExaminationResult {
 
 /// Whether a container listens correctly on one of its ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum PortState {
+enum PortListenState {
     /// The port is open, or its state cannot be determined.
     Settled,
     /// The container is not listening yet.
@@ -98,8 +98,8 @@ impl ExaminedContainer {
             .iter()
             .find(|listener| self.ports.contains(&listener.port()))?;
         match evaluate_endpoint(SocketAddr::new(self.ip, local.port()), listeners) {
-            PortState::Faulty(fault) => Some(fault),
-            PortState::Settled | PortState::NotListening => None,
+            PortListenState::Faulty(fault) => Some(fault),
+            PortListenState::Settled | PortListenState::NotListening => None,
         }
     }
 
@@ -107,19 +107,19 @@ impl ExaminedContainer {
     pub(super) async fn examine_until_open(
         self,
         generation: u64,
-        examined_tx: mpsc::Sender<ExaminationResult>,
+        examined_tx: mpsc::Sender<ListenDiagnosis>,
     ) {
         let mut pauses = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut process = None;
         loop {
             sleep(pauses.next_delay()).await;
             let state = self.examine_ports(&mut process).await;
-            let is_settled = state == PortState::Settled;
+            let is_settled = state == PortListenState::Settled;
             let fault = match state {
-                PortState::Faulty(fault) => Some(fault),
-                PortState::Settled | PortState::NotListening => None,
+                PortListenState::Faulty(fault) => Some(fault),
+                PortListenState::Settled | PortListenState::NotListening => None,
             };
-            let examined = ExaminationResult {
+            let examined = ListenDiagnosis {
                 id: self.id.clone(),
                 generation,
                 fault,
@@ -132,7 +132,7 @@ impl ExaminedContainer {
 
     /// Returns the state of the first port that is not open. `process` caches one of the
     /// container's processes between calls.
-    async fn examine_ports(&self, process: &mut Option<ContainerProcess>) -> PortState {
+    async fn examine_ports(&self, process: &mut Option<ContainerProcess>) -> PortListenState {
         for port in self.ports.iter().take(EXAMINED_PORTS_MAX) {
             let endpoint = SocketAddr::new(self.ip, *port);
             let is_refused = match timeout(CONNECT_TIMEOUT, half_open::probe(endpoint)).await {
@@ -147,14 +147,14 @@ impl ExaminedContainer {
                     *process = Some(found);
                     evaluate_endpoint(endpoint, &listeners)
                 }
-                None if is_refused => PortState::Faulty(guessed_fault(endpoint)),
-                None => PortState::Settled,
+                None if is_refused => PortListenState::Faulty(guessed_fault(endpoint)),
+                None => PortListenState::Settled,
             };
-            if state != PortState::Settled {
+            if state != PortListenState::Settled {
                 return state;
             }
         }
-        PortState::Settled
+        PortListenState::Settled
     }
 }
 
@@ -178,7 +178,7 @@ fn find_listeners(
 }
 
 /// Evaluates a container's endpoint against the listening sockets in its network namespace.
-fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
+fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortListenState {
     let port = endpoint.port();
     let is_local = |listener: &SocketAddr| listener.ip().to_canonical().is_loopback();
     let is_wrong_family = |listener: &SocketAddr| listener.is_ipv4() && endpoint.is_ipv6();
@@ -188,14 +188,14 @@ fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortStat
         .iter()
         .any(|own| !is_local(own) && !is_wrong_family(own))
     {
-        return PortState::Settled;
+        return PortListenState::Settled;
     }
     if let Some(listener) = own.first() {
         let effect = match is_local(listener) {
             true => "which is reachable only inside the container",
             false => "but the container has no IPv4 address",
         };
-        return PortState::Faulty(ListenFault {
+        return PortListenState::Faulty(ListenFault {
             cause: format!("its program listens on {listener}, {effect}"),
             remedy: listen_on_all_remedy(endpoint),
             is_certain: true,
@@ -207,9 +207,9 @@ fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortStat
     others.dedup();
     others.truncate(EXAMINED_PORTS_MAX);
     let Some(other) = others.first() else {
-        return PortState::NotListening;
+        return PortListenState::NotListening;
     };
-    PortState::Faulty(ListenFault {
+    PortListenState::Faulty(ListenFault {
         cause: format!(
             "its program listens on port {}, not on {port}",
             others.join(", ")
@@ -272,9 +272,9 @@ mod tests {
         ] {
             let sockets = Vec::from_iter(listeners.split(' ').map(|text| text.parse().unwrap()));
             let state = match evaluate_endpoint(endpoint.parse().unwrap(), &sockets) {
-                PortState::Settled => "settled".to_owned(),
-                PortState::NotListening => "awaited".to_owned(),
-                PortState::Faulty(fault) => format!("{}: {}", fault.cause, fault.remedy),
+                PortListenState::Settled => "settled".to_owned(),
+                PortListenState::NotListening => "awaited".to_owned(),
+                PortListenState::Faulty(fault) => format!("{}: {}", fault.cause, fault.remedy),
             };
             assert!(state.contains(expected), "{listeners}: {state}");
         }

@@ -23,14 +23,14 @@ const TESTED_PORTS_MAX: usize = 32;
 const PORT_TESTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
-pub(super) struct NamedPorts {
+pub(super) struct NamedPortTests {
     /// Ports that have accepted no connection yet.
     pending: Vec<Address>,
     /// The ports that refused connections in the last test.
     refusing: Option<Vec<u16>>,
 }
 
-impl NamedPorts {
+impl NamedPortTests {
     pub(super) fn from_service(service: &Service) -> Self {
         let ports = service.port_list().iter();
         let named =

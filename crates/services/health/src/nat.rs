@@ -25,7 +25,7 @@ use net::{
     bind_address, connector::Address, hairpin, half_open, http_client::url_address,
     interfaces::source_towards,
 };
-use sys::{backoff::Backoff, process::descriptors::is_exhaustion};
+use sys::{backoff::Backoff, process::descriptors::is_resource_exhaustion};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -306,7 +306,9 @@ impl PortTester {
         };
         let reply = match timeout(limit, self.connect_to_advertised(way)).await {
             Ok(Ok(reply)) => reply,
-            Ok(Err(error)) if is_exhaustion(&error) && way != NatPath::Untested => return way,
+            Ok(Err(error)) if is_resource_exhaustion(&error) && way != NatPath::Untested => {
+                return way;
+            }
             Ok(Err(_)) | Err(_) => ConnectOutcome::None,
         };
         // Look for the listener again: the server may have exited, which would explain a missing

@@ -39,7 +39,7 @@ pub(super) struct CheckPolicy {
 
 /// Parses an instance's policy settings. Missing and invalid ones are taken from `agent`, and
 /// invalid ones also yield a diagnostic.
-pub(super) fn from_spec(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, Vec<Diagnostic>) {
+pub(super) fn parse_policy(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, Vec<Diagnostic>) {
     let mut bad = Vec::new();
     let mut duration = |name, text: &Option<String>, range: RangeInclusive<Duration>, agent| {
         let [least, most] = [range.start(), range.end()].map(|limit| format_duration(*limit));
@@ -130,9 +130,12 @@ mod tests {
 
     #[test]
     fn instance_settings_override_agent_defaults() {
-        assert_eq!(from_spec(&CheckSpec::default(), AGENT), (AGENT, Vec::new()));
         assert_eq!(
-            from_spec(&spec("", " ", "", ""), AGENT),
+            parse_policy(&CheckSpec::default(), AGENT),
+            (AGENT, Vec::new())
+        );
+        assert_eq!(
+            parse_policy(&spec("", " ", "", ""), AGENT),
             (AGENT, Vec::new())
         );
         let policy = CheckPolicy {
@@ -142,7 +145,7 @@ mod tests {
             fall: 100,
         };
         assert_eq!(
-            from_spec(&spec("1m30s", "500ms", " 3", "100"), AGENT),
+            parse_policy(&spec("1m30s", "500ms", " 3", "100"), AGENT),
             (policy, Vec::new())
         );
     }
@@ -163,7 +166,7 @@ mod tests {
         ] {
             let of = |setting| if setting == label { value } else { "" };
             let spec = spec(of("Interval"), of("Timeout"), of("Rise"), of("Fall"));
-            let (policy, bad) = from_spec(&spec, AGENT);
+            let (policy, bad) = parse_policy(&spec, AGENT);
             assert_eq!(policy, AGENT);
             assert_eq!(bad.len(), 1, "{bad:?}");
             let notice = bad[0].to_string();
@@ -171,7 +174,7 @@ mod tests {
             assert!(notice.contains(&fault), "{notice}");
             assert!(notice.ends_with(&format!("; using {instead}")), "{notice}");
         }
-        let (_, bad) = from_spec(&spec("soon", "", "", ""), AGENT);
+        let (_, bad) = parse_policy(&spec("soon", "", "", ""), AGENT);
         assert_eq!(
             bad[0].to_string(),
             "health check interval (HealthCheckInterval) \"soon\" is not a duration from 100ms to \
@@ -181,6 +184,6 @@ mod tests {
 
     #[test]
     fn all_invalid_settings_are_reported() {
-        assert_eq!(from_spec(&spec("a", "b", "c", "d"), AGENT).1.len(), 4);
+        assert_eq!(parse_policy(&spec("a", "b", "c", "d"), AGENT).1.len(), 4);
     }
 }

@@ -177,7 +177,7 @@ pub(super) struct Prober {
     orphans: ProcessReaper,
     /// Whether the container's IP address is known to lead to a different container on this host,
     /// as with a remote or rootless daemon; see [`check_tcp::check_listener`].
-    is_foreign: bool,
+    is_other_container_ip: bool,
 }
 
 impl Prober {
@@ -186,7 +186,7 @@ impl Prober {
             http: HttpClient::new(dialer.clone()),
             dialer,
             orphans,
-            is_foreign: false,
+            is_other_container_ip: false,
         }
     }
 }
@@ -273,7 +273,13 @@ impl Prober {
             return Ok(success);
         }
         let published = may_confirm.then_some(published);
-        let state = tcp::check_listener(published, endpoints, deadline, &mut self.is_foreign).await;
+        let state = tcp::check_listener(
+            published,
+            endpoints,
+            deadline,
+            &mut self.is_other_container_ip,
+        )
+        .await;
         let state = state.map_err(|cause| {
             let address = endpoints[0];
             fail(DialError::Connect { address, cause })

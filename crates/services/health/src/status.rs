@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 /// The status of all checks of this host.
 #[derive(Debug, Clone, Default)]
-pub struct Checks {
+pub struct CheckStatuses {
     /// The status of each check, by instance ID.
     pub by_instance: BTreeMap<String, CheckStatus>,
     /// Results by kind of check, since the agent started.
-    pub results: BTreeMap<Cow<'static, str>, CheckResults>,
+    pub results: BTreeMap<Cow<'static, str>, CheckTotals>,
 }
 
 /// Status of an instance's check.
@@ -85,7 +85,7 @@ pub struct CheckEvidence {
 
 /// The results of all checks of one kind since the agent started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CheckResults {
+pub struct CheckTotals {
     /// Number of passed checks.
     pub passed: u64,
     /// Number of failed checks.
@@ -127,7 +127,7 @@ pub(crate) fn whole_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl Checks {
+impl CheckStatuses {
     /// Records a result; it is dropped if the instance is gone.
     pub(crate) fn record_result(&mut self, id: &str, evidence: CheckEvidence, in_a_row: u64) {
         let Some(check) = self.by_instance.get_mut(id) else {
@@ -197,7 +197,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn status_has_evidence_until_the_instance_is_gone() {
-        let mut checks = Checks::default();
+        let mut checks = CheckStatuses::default();
         checks.by_instance.insert("abc".into(), check("HttpGet"));
         checks.record_result("abc", evidence(false), 3);
         checks.set_status("abc", Status::Unhealthy, None);
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn checks_and_results_are_counted_by_kind() {
-        let mut checks = Checks::default();
+        let mut checks = CheckStatuses::default();
         for (id, kind) in [("a", "Tcp"), ("b", "Tcp"), ("c", "Grpc")] {
             checks.by_instance.insert(id.into(), check(kind));
         }
@@ -232,7 +232,7 @@ mod tests {
                 (("Tcp", Status::Unknown), 1)
             ])
         );
-        let results = CheckResults {
+        let results = CheckTotals {
             passed: 1,
             failed: 2,
             duration: Duration::from_millis(60),

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use net::{connector::Deadline, half_open};
-use sys::process::descriptors::is_exhaustion;
+use sys::process::descriptors::is_resource_exhaustion;
 
 /// Timeout for connecting to the container. Over a local Docker bridge, that takes microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -62,7 +62,7 @@ pub(super) async fn check_listener(
                 *is_foreign = false;
                 return Ok(ListenerState::Present);
             }
-            Ok(Err(error)) if is_exhaustion(&error) => return Err(error),
+            Ok(Err(error)) if is_resource_exhaustion(&error) => return Err(error),
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 refused = Some(*endpoint);
             }
@@ -90,7 +90,7 @@ async fn keeps_connection_open(published: SocketAddr, deadline: Deadline) -> io:
     let until = deadline.at.min(Instant::now() + CLOSE_TIMEOUT);
     let mut stream = match timeout_at(until, TcpStream::connect(published)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) if is_exhaustion(&error) => return Err(error),
+        Ok(Err(error)) if is_resource_exhaustion(&error) => return Err(error),
         _ => return Ok(false),
     };
     let read = timeout_at(until, stream.read(&mut [0])).await;

@@ -73,7 +73,7 @@ pub(super) fn split_data_problems(services: &NamedServices, host: &LocalHost) ->
 }
 
 /// Returns the remedy for a service whose home is no longer a cluster member.
-pub fn restore_advice(service: &str) -> String {
+pub fn departed_home_remedy(service: &str) -> String {
     let (_, name) = service.rsplit_once('/').unwrap_or_default();
     format!(
         "start the agent on that host; or, if the data is lost, place {} on \

@@ -22,7 +22,7 @@ pub(super) enum RouteKey {
 pub(super) struct EndpointPreferences {
     by_route: BTreeMap<RouteKey, LocalityPreference>,
     /// The cluster's topology. Only set while some route has a preference.
-    surroundings: Option<LocalityMap>,
+    locality_map: Option<LocalityMap>,
 }
 
 impl EndpointPreferences {
@@ -64,7 +64,7 @@ impl EndpointPreferences {
         now: Instant,
     ) -> Option<Route> {
         let around = &*self
-            .surroundings
+            .locality_map
             .get_or_insert_with(|| LocalityMap::from_snapshot(snapshot));
         let known = self.by_route.get_mut(&key);
         let Some(preference) = known.filter(|preference| preference.policy == policy) else {
@@ -87,13 +87,13 @@ impl EndpointPreferences {
     /// Returns the routes to recompute, because the topology changed or a ramp-up is in progress.
     pub(super) fn due_routes(&mut self, snapshot: &Snapshot, now: Instant) -> Vec<RouteKey> {
         if self.by_route.is_empty() {
-            self.surroundings = None;
+            self.locality_map = None;
             return Vec::new();
         }
-        let topology = self.surroundings.as_ref().map(|around| around.topology);
+        let topology = self.locality_map.as_ref().map(|around| around.topology);
         let is_changed = topology != Some(snapshot.topology);
         if is_changed {
-            self.surroundings = Some(LocalityMap::from_snapshot(snapshot));
+            self.locality_map = Some(LocalityMap::from_snapshot(snapshot));
         }
         let routes = self.by_route.iter();
         let routes = routes

@@ -59,7 +59,7 @@ mod wire_format;
 
 pub use balancing_labels::{Balancing, instance_token};
 pub use cow_port_map::PortMap;
-pub use data_homes::{DATA_PROBLEM_COMPONENT, restore_advice};
+pub use data_homes::{DATA_PROBLEM_COMPONENT, departed_home_remedy};
 pub use dns_udp_endpoints::udp_endpoints;
 pub use instance_address::{announced_address, is_loopback};
 pub use missing_services::{may_be_same_compose_service, other_project_problem};

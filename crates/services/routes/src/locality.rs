@@ -59,7 +59,7 @@ pub(super) struct LocalityMap {
     /// The version of the membership from which this was built.
     pub(super) topology: u64,
     hostname: Arc<str>,
-    circles: BTreeMap<Arc<str>, LocalityTiers>,
+    tiers_by_host: BTreeMap<Arc<str>, LocalityTiers>,
     /// Number of hosts in each tier, by tier ID.
     hosts: Vec<f64>,
 }
@@ -101,7 +101,7 @@ impl LocalityMap {
         Self {
             topology: snapshot.topology,
             hostname: snapshot.hostname.clone(),
-            circles,
+            tiers_by_host: circles,
             hosts,
         }
     }
@@ -110,7 +110,7 @@ impl LocalityMap {
     fn tiers(&self, hostname: &str, policy: LocalityPolicy) -> LocalityTiers {
         // The records of a host can arrive before it is a member.
         let unknown = [EMPTY_TIER, EMPTY_TIER, EMPTY_TIER, CLUSTER_TIER];
-        let circles = self.circles.get(hostname).copied().unwrap_or(unknown);
+        let circles = self.tiers_by_host.get(hostname).copied().unwrap_or(unknown);
         match policy {
             LocalityPolicy::Host => circles,
             // Ignore the host tier. A host with an unknown zone does not form a zone of its own.
@@ -186,7 +186,7 @@ impl LocalityPreference {
 /// An endpoint as seen from this host. Load is measured in units of one host's requests.
 struct EndpointLoad {
     endpoint: Endpoint,
-    circles: LocalityTiers,
+    tiers: LocalityTiers,
     distance: usize,
     /// The load assigned to the endpoint so far, and its remaining capacity.
     load: f64,
@@ -217,7 +217,7 @@ impl TrafficSplit {
             let distance =
                 levels.find(|level| circles[*level] == own[*level] && own[*level] != EMPTY_TIER);
             EndpointLoad {
-                circles,
+                tiers: circles,
                 distance: distance.unwrap_or(TIER_COUNT - 1),
                 load: 0.0,
                 capacity: limit * f64::from(endpoint.weight),
@@ -232,7 +232,7 @@ impl TrafficSplit {
             // For each tier: the unassigned requests, and the remaining capacity.
             let mut circles = BTreeMap::<usize, (f64, f64)>::new();
             for candidate in &candidates {
-                let circle = candidate.circles[level];
+                let circle = candidate.tiers[level];
                 let hosts = around.hosts[circle];
                 let (waiting, room) = circles.entry(circle).or_insert((hosts, 0.0));
                 *waiting -= candidate.load;
@@ -249,7 +249,7 @@ impl TrafficSplit {
                         .capacity
                         .max(CAPACITY_FRACTION_MIN * (candidate.load + candidate.capacity));
                 }
-                let (waiting, room) = circles[&candidate.circles[level]];
+                let (waiting, room) = circles[&candidate.tiers[level]];
                 let answered = candidate.capacity * (waiting.max(0.0) / room).min(1.0);
                 candidate.load += answered;
                 candidate.capacity -= answered;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use catalog::{LocalHost, Snapshot};
 use problem::{Code, Problem, shell_quote};
 
-use super::{NamedServices, data_homes::restore_advice};
+use super::{NamedServices, data_homes::departed_home_remedy};
 
 pub(super) fn missing_service_problems(
     host: &LocalHost,
@@ -31,7 +31,7 @@ pub(super) fn missing_service_problems(
     problems.collect()
 }
 
-fn missing_service_problem(name: &str) -> Problem {
+fn no_host_runs_problem(name: &str) -> Problem {
     Problem::failed("compose", format!("no host runs {name}"))
         .run(format!("sidecar explain {}", shell_quote(name)))
 }
@@ -51,9 +51,9 @@ fn departed_home_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> O
     let home = host.homes.host_of(name).filter(|home| !is_listed(home))?;
     let cause = format!("the agent of {home}, which has its data, has stopped or left");
     Some(
-        missing_service_problem(name)
+        no_host_runs_problem(name)
             .because(cause)
-            .fix(restore_advice(name)),
+            .fix(departed_home_remedy(name)),
     )
 }
 
@@ -81,7 +81,7 @@ fn misnamed_project_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -
 /// Reports a missing service that containers are waiting for. Only a warning, since hosts are
 /// deployed in any order.
 fn blocked_callers_problem(name: &str) -> Problem {
-    missing_service_problem(name)
+    no_host_runs_problem(name)
         .into_warning()
         .because("containers are waiting to connect to it")
         .fix("start it on its host, or place it on a host and deploy again")

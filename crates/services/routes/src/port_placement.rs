@@ -116,7 +116,7 @@ impl PortPlacement {
 
 /// An existing instance that claims the port.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Claimant<'a> {
+pub(super) struct PortClaimant<'a> {
     pub(super) service: &'a Service,
     pub(super) destination: Destination,
     /// Whether the instance runs on this host.
@@ -143,7 +143,7 @@ enum PortNumberUse {
 /// port's current route, if it has one.
 pub(super) fn decide_placement(
     port: PortKey,
-    claimants: &[Claimant<'_>],
+    claimants: &[PortClaimant<'_>],
     host: &LocalHost,
     previous: Option<PortPlacement>,
 ) -> PortPlacement {
@@ -181,11 +181,11 @@ pub(super) fn decide_placement(
 
 /// Whether a route is private: this host is private, or one of the owner's instances has a private
 /// port or needs a tunnel ([`Route::is_private`](super::Route::is_private)).
-pub(super) fn is_private(claimants: &[Claimant<'_>], host: &LocalHost) -> bool {
+pub(super) fn is_private(claimants: &[PortClaimant<'_>], host: &LocalHost) -> bool {
     host.is_private || claimants.iter().any(|claimant| claimant.makes_private)
 }
 
-fn port_number_use(number: u16, claimant: &Claimant<'_>, host: &LocalHost) -> PortNumberUse {
+fn port_number_use(number: u16, claimant: &PortClaimant<'_>, host: &LocalHost) -> PortNumberUse {
     let address = claimant.destination.instance_address();
     let mut public_ports = claimant.service.public_ports();
     if address.port() != number || public_ports.all(|real| real.port != number) {
@@ -219,7 +219,7 @@ mod tests {
         let has = |fact: &str| facts.split(' ').any(|word| word == fact);
         let address: SocketAddr = address.parse().unwrap();
         let service = instance("any", "1", "web", 1, &[(PORT.1, address.port())]);
-        let claimant = Claimant {
+        let claimant = PortClaimant {
             service: &service,
             destination: address.into(),
             is_here: !has("remote"),

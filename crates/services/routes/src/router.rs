@@ -19,7 +19,7 @@ use super::{
     loopback_instances,
     offered_ports::{Claim, InstancePorts, ServiceInstances, locality_policy, new_exclusion},
     port_ownership,
-    port_placement::{Claimant, decide_placement, is_private},
+    port_placement::{PortClaimant, decide_placement, is_private},
     scrape_targets,
 };
 
@@ -30,9 +30,9 @@ pub struct Router {
     is_loopback_shared: bool,
     host: LocalHost,
     /// Addresses that became or stopped being host-local, or that are now reached differently.
-    moved: BTreeSet<IpAddr>,
+    changed_addresses: BTreeSet<IpAddr>,
     /// IDs of this host's instances whose containers have changed.
-    relocated: BTreeSet<String>,
+    changed_containers: BTreeSet<String>,
     /// Ports to recompute because this host's state changed.
     due: BTreeSet<PortKey>,
     /// Project services to recompute because this host's state changed.
@@ -78,20 +78,21 @@ impl Router {
         let addresses = before.bridge_addresses.iter().chain(&host.bridge_addresses);
         let named = [before.address, before.bind, host.address, host.bind];
         let addresses = addresses.copied().chain(named.into_iter().flatten());
-        self.moved.extend(
+        self.changed_addresses.extend(
             addresses
                 .filter(|ip| before.is_host_local_address(*ip) != host.is_host_local_address(*ip)),
         );
         let has_new_ways =
             before.local_ports != host.local_ports || before.loopback_ports != host.loopback_ports;
-        self.moved.extend(host.address.filter(|_| has_new_ways));
+        self.changed_addresses
+            .extend(host.address.filter(|_| has_new_ways));
         let ids = before.containers.keys().chain(host.containers.keys());
         let relocated = ids.filter(|id| before.containers.get(*id) != host.containers.get(*id));
-        self.relocated.extend(relocated.cloned());
+        self.changed_containers.extend(relocated.cloned());
         if before.homes != host.homes {
             self.apply_home_changes(&before.homes);
         }
-        if differs_for_all_ports(&before, host) {
+        if change_affects_all_ports(&before, host) {
             self.due.extend(self.claimants.keys());
             self.due_names.extend(self.routes.named.keys().cloned());
         } else {
@@ -210,7 +211,7 @@ impl Router {
         snapshot: &Snapshot,
         names: &mut BTreeSet<String>,
     ) {
-        let moved = std::mem::take(&mut self.moved);
+        let moved = std::mem::take(&mut self.changed_addresses);
         let is_all_due = std::mem::take(&mut self.is_all_due);
         if is_all_due || !moved.is_empty() {
             for service in snapshot.services().chain(snapshot.silent_instances()) {
@@ -227,7 +228,7 @@ impl Router {
                 self.recompute_instance(service, snapshot, names);
             }
         }
-        let relocated = std::mem::take(&mut self.relocated);
+        let relocated = std::mem::take(&mut self.changed_containers);
         for id in &relocated {
             if let Some(service) = snapshot.service(&snapshot.hostname, id) {
                 self.recompute_instance(service, snapshot, names);
@@ -520,7 +521,7 @@ impl Router {
 }
 
 /// Whether any host state has changed that affects the route of every port.
-fn differs_for_all_ports(before: &LocalHost, after: &LocalHost) -> bool {
+fn change_affects_all_ports(before: &LocalHost, after: &LocalHost) -> bool {
     before.address != after.address
         || before.bind != after.bind
         || before.can_redirect != after.can_redirect
@@ -540,10 +541,10 @@ fn claimants_of<'a>(
     claims: &[(&str, &'a Vec<Claim>)],
     owner: Option<&str>,
     snapshot: &Snapshot,
-) -> Vec<Claimant<'a>> {
+) -> Vec<PortClaimant<'a>> {
     let mut claimants = Vec::new();
     for &(name, claims) in claims {
-        claimants.extend(claims.iter().map(|claim| Claimant {
+        claimants.extend(claims.iter().map(|claim| PortClaimant {
             service: &claim.service,
             destination: claim.offered.destination,
             is_here: *claim.service.hostname == *snapshot.hostname,

@@ -11,7 +11,7 @@ use std::{
 use cluster_state::locks::{self, LockOutcome};
 use discovery::docker::stand_in_callers::StandInCallers;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use net::linux::job_lock::{self, AgentQuery, LockRequest, Reply, SOCKET_NAME};
+use net::linux::job_lock::{self, AgentQuery, AgentReply, LockRequest, SOCKET_NAME};
 use problem::{Problem, Reporter};
 use tokio::{
     net::UnixStream,
@@ -86,9 +86,9 @@ async fn handle_request(
         AgentQuery::Lock(request) => take_lock(request, requests_tx).await?,
         AgentQuery::MayExit { service, .. } => {
             if callers.must_keep_serving(&service).await {
-                Reply::Held(format!("a caller of {service} may be stopping"))
+                AgentReply::Held(format!("a caller of {service} may be stopping"))
             } else {
-                Reply::Granted(format!("the stand-in for {service} may exit"))
+                AgentReply::Granted(format!("the stand-in for {service} may exit"))
             }
         }
     };
@@ -98,7 +98,7 @@ async fn handle_request(
 async fn take_lock(
     request: LockRequest,
     requests_tx: &mpsc::Sender<locks::HolderRequest>,
-) -> Option<Reply> {
+) -> Option<AgentReply> {
     let LockRequest { job, dependencies } = request;
     let (outcome_tx, outcome_rx) = oneshot::channel();
     let granted = format!("job {job} has its lock");
@@ -109,9 +109,9 @@ async fn take_lock(
     };
     requests_tx.send(attempt).await.ok()?;
     Some(match outcome_rx.await.ok()? {
-        LockOutcome::Granted(None) => Reply::Granted(granted),
-        LockOutcome::Granted(Some(warning)) => Reply::Granted(warning.to_string()),
-        LockOutcome::Held(problem) => Reply::Held(problem.to_string()),
-        LockOutcome::Failed(problem) => Reply::Failed(problem.to_string()),
+        LockOutcome::Granted(None) => AgentReply::Granted(granted),
+        LockOutcome::Granted(Some(warning)) => AgentReply::Granted(warning.to_string()),
+        LockOutcome::Held(problem) => AgentReply::Held(problem.to_string()),
+        LockOutcome::Failed(problem) => AgentReply::Failed(problem.to_string()),
     })
 }

@@ -75,7 +75,7 @@ impl peer_query::PeerQuery for ProblemsQuery {
 
 /// Queries the other members for their problems, and responds to their queries.
 #[derive(Debug)]
-pub struct ProblemReader {
+pub struct ClusterProblemCollector {
     gossip: Handle,
     views_rx: watch::Receiver<Arc<View>>,
     pub deploys: DeployStore,
@@ -83,7 +83,7 @@ pub struct ProblemReader {
     latest: Mutex<Option<(String, Instant)>>,
 }
 
-impl ProblemReader {
+impl ClusterProblemCollector {
     /// Creates the reader, loading the deploy records that earlier agent processes saved.
     pub async fn load(
         gossip: Handle,

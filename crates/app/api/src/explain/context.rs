@@ -129,7 +129,7 @@ impl ExplainContext {
     }
 
     /// Returns whether the agent announces pods, and no containers.
-    pub(super) fn has_pods(&self) -> bool {
+    pub(super) fn announces_only_pods(&self) -> bool {
         let has = |source: SourceName| self.local.sources.contains_key(source.as_str());
         has(SourceName::Kubernetes) && !has(SourceName::Docker)
     }
@@ -216,7 +216,7 @@ impl ExplainContext {
     /// Returns the agent's current problems for a component (`part`) and `subject` as steps. If
     /// there are none, returns the fallback problem `plain`. In both cases, the steps get their
     /// name and result from `plain`.
-    pub(super) fn problem_steps_or(
+    pub(super) fn problem_steps_or_fallback(
         &self,
         part: &str,
         subject: &str,
@@ -238,7 +238,7 @@ impl ExplainContext {
         };
         let part = SourceName::from_name(name).map_or(name, |source| source.component());
         let plain = Problem::warning("source", what).because(trouble);
-        self.problem_steps_or(part, "", plain.run(DOCTOR_COMMAND))
+        self.problem_steps_or_fallback(part, "", plain.run(DOCTOR_COMMAND))
     }
 
     /// Returns steps for the peers that this host cannot connect to, limited to those that match
@@ -255,7 +255,7 @@ impl ExplainContext {
             let (own, peer) = (&self.overview.hostname, &path.peer);
             let what = format!("{own} cannot connect to {peer} at {}", path.address);
             let plain = Problem::failed("network", what).because(&path.reason);
-            self.problem_steps_or("network", peer, plain.run(DOCTOR_COMMAND))
+            self.problem_steps_or_fallback("network", peer, plain.run(DOCTOR_COMMAND))
         });
         steps.map(|step| Finding { state, ..step }).collect()
     }

@@ -5,7 +5,7 @@ use problem::{Finding, Mark, Problem, shell_quote};
 use sys::text::pluralize;
 
 use super::{
-    DOCTOR_COMMAND, ExplainContext, balancing, build_part, has_failed, loopback,
+    DOCTOR_COMMAND, ExplainContext, balancing, explanation_from_steps, has_failed, loopback,
     plane::{self, describe_endpoint},
     port::{display_name, port_conflict_steps},
     problem_to_step, project, rejections, unknown, unresponsive_hosts,
@@ -66,7 +66,7 @@ pub(super) fn explain(instance: &Instance, world: &ExplainContext) -> Part {
     }
     steps.extend(unresponsive_hosts::instance_steps(instance, world));
     steps.extend(balancing::instance_steps(instance, world));
-    let mut part = build_part(display_name(instance), steps);
+    let mut part = explanation_from_steps(display_name(instance), steps);
     // A backup that gets no traffic does not count as routed. Otherwise the service would look
     // routed even if this host cannot reach its primary instance.
     part.routed &= !balancing::is_standby_backup(instance, world);
@@ -350,7 +350,11 @@ fn port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     for report in reports.filter(|report| report.id == instance.id) {
         let what = format!("{} cannot connect to {}", report.peer, report.endpoint);
         let plain = Problem::warning("ports", what).because(&report.reason);
-        steps.extend(world.problem_steps_or("services", &instance.id, plain.run(DOCTOR_COMMAND)));
+        steps.extend(world.problem_steps_or_fallback(
+            "services",
+            &instance.id,
+            plain.run(DOCTOR_COMMAND),
+        ));
     }
     steps
 }
@@ -385,7 +389,7 @@ fn excluded_port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Findi
         let plain = Problem::warning("route", format!("{port} would not route to it"))
             .because(&exclusion.explanation)
             .run(format!("sidecar explain {port}"));
-        world.problem_steps_or("route", &instance.id, plain)
+        world.problem_steps_or_fallback("route", &instance.id, plain)
     });
     steps.collect()
 }
@@ -431,7 +435,7 @@ fn route_steps(instance: &Instance, claim: &Port, world: &ExplainContext) -> Vec
         exclusion.service_port == port && is_instance(&exclusion.hostname, &exclusion.id)
     }) {
         let plain = unrouted.because(&exclusion.explanation);
-        return world.problem_steps_or("route", &instance.id, plain);
+        return world.problem_steps_or_fallback("route", &instance.id, plain);
     }
     vec![Finding::from(match world.startup_reason() {
         Some(cause) => unrouted.because(cause).run(DOCTOR_COMMAND),

@@ -96,7 +96,7 @@ fn parse_port(subject: &str) -> Option<u16> {
 
 /// Builds the explanation of one instance or port from its steps. It counts as routed if no step
 /// has failed. A problem that concerns several steps is shown once.
-fn build_part(title: String, mut steps: Vec<Finding>) -> Part {
+fn explanation_from_steps(title: String, mut steps: Vec<Finding>) -> Part {
     let routed = !has_failed(&steps);
     let mut seen = BTreeSet::new();
     steps.retain(|step| seen.insert((step.what.clone(), step.cause.clone())));

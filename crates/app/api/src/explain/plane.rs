@@ -52,12 +52,16 @@ pub(super) fn data_plane_steps(route: &Route, world: &ExplainContext) -> Vec<Fin
             let plain = Problem::failed("proxy", what).because(
                 cause.unwrap_or("the port is not open yet, so try again in a few seconds"),
             );
-            world.problem_steps_or("services", &port.to_string(), plain.run(DOCTOR_COMMAND))
+            world.problem_steps_or_fallback(
+                "services",
+                &port.to_string(),
+                plain.run(DOCTOR_COMMAND),
+            )
         }
         (None, Some(None)) => vec![Finding::ok("proxy", format!("{plane} serves {at}"))],
         (None, Some(Some(trouble))) => {
             let plain = Problem::failed("proxy", format!("{plane} does not serve {at} correctly"));
-            world.problem_steps_or(
+            world.problem_steps_or_fallback(
                 plane.as_str(),
                 "",
                 plain.because(trouble).run(DOCTOR_COMMAND),
@@ -67,7 +71,7 @@ pub(super) fn data_plane_steps(route: &Route, world: &ExplainContext) -> Vec<Fin
             let plain = Problem::failed("proxy", format!("no data plane listens on {at}"))
                 .because("the data plane has not applied the route yet")
                 .fix("try again in a few seconds; if the problem remains");
-            world.problem_steps_or("proxy", "", plain.run(DOCTOR_COMMAND))
+            world.problem_steps_or_fallback("proxy", "", plain.run(DOCTOR_COMMAND))
         }
     };
     if matches!(route.mode, Mode::Tcp | Mode::Udp) && !needs_builtin_proxy(route) {
@@ -148,7 +152,7 @@ fn kernel_error_steps(world: &ExplainContext) -> Vec<Finding> {
         "kernel",
         "kernel (BPF) load balancing is unavailable; using the built-in proxy",
     );
-    world.problem_steps_or("kernel", "", plain.because(trouble).run(DOCTOR_COMMAND))
+    world.problem_steps_or_fallback("kernel", "", plain.because(trouble).run(DOCTOR_COMMAND))
 }
 
 /// Reports how many connections the kernel data plane has routed to each endpoint. Also reports a

@@ -4,7 +4,7 @@ use problem::{Finding, Mark, Problem, shell_quote};
 use sys::text::format_list;
 
 use super::{
-    ExplainContext, LIST_ITEMS_MAX, balancing, build_part, loopback,
+    ExplainContext, LIST_ITEMS_MAX, balancing, explanation_from_steps, loopback,
     plane::{self, describe_endpoint},
     rejections, unresponsive_hosts,
 };
@@ -48,7 +48,7 @@ pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
         steps.extend(plane::data_plane_steps(route, world));
         steps.extend(plane::kernel_and_haproxy_steps(route, world));
         steps.extend(rejections::rejection_steps(route, world));
-        return build_part(format!("service port {port} of {}", route.service), steps);
+        return explanation_from_steps(format!("service port {port} of {}", route.service), steps);
     }
     let is_left_out = |instance: &&Instance| {
         instance.is_gone() || excluded.iter().any(|other| other.id == instance.id)
@@ -74,7 +74,7 @@ pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
         None => {
             steps.extend(instance_port_hint(port, world));
             steps.extend(world.diagnostic_steps(&[&port.to_string()]));
-            let claim = match world.has_pods() {
+            let claim = match world.announces_only_pods() {
                 true => "create a Service of type NodePort with the label ServiceName and port ",
                 false => "start a container with the label ServicePort_<its port>=",
             };
@@ -85,7 +85,7 @@ pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
         }
     };
     steps.push(no_route.into());
-    build_part(format!("service port {port}"), steps)
+    explanation_from_steps(format!("service port {port}"), steps)
 }
 
 /// Reports the instances of other services that are excluded because they claim the same service
@@ -107,7 +107,7 @@ fn exclusion_steps(exclusion: &Exclusion, world: &ExplainContext) -> Vec<Finding
     let (service, id, hostname) = (&exclusion.service, &exclusion.id, &exclusion.hostname);
     let what = format!("{service} {id} at {hostname} is excluded");
     let plain = Problem::warning("excluded", what).because(&exclusion.explanation);
-    world.problem_steps_or("route", id, plain.run(explain_command(id)))
+    world.problem_steps_or_fallback("route", id, plain.run(explain_command(id)))
 }
 
 fn explain_command(id: &str) -> String {

@@ -3,7 +3,7 @@
 //! (the container that forwards that name to other hosts).
 
 use problem::{Finding, Mark, Problem};
-use routes::{DATA_PROBLEM_COMPONENT, REDEPLOY_REMEDY, restore_advice};
+use routes::{DATA_PROBLEM_COMPONENT, REDEPLOY_REMEDY, departed_home_remedy};
 use sys::text::{format_list_up_to, format_timestamp_millis, pluralize};
 
 use super::{
@@ -69,7 +69,7 @@ pub(super) fn data_home_steps(
                 .into(),
             (false, _) => fault
                 .because("the agent of that host has stopped or left")
-                .fix(restore_advice(service))
+                .fix(departed_home_remedy(service))
                 .into(),
         });
         steps.extend(world.problem_steps((DATA_PROBLEM_COMPONENT, ""), "data", Mark::Warning));
@@ -181,7 +181,7 @@ fn steps_for_named_port(instance: &Instance, port: &Port, world: &ExplainContext
     }
     let unrouted = Problem::failed("route", format!("{address} does not route to it"));
     let unrouted = unrouted.because(world.startup_reason().unwrap_or_default());
-    world.problem_steps_or("route", &instance.id, unrouted.run(DOCTOR_COMMAND))
+    world.problem_steps_or_fallback("route", &instance.id, unrouted.run(DOCTOR_COMMAND))
 }
 
 /// Warns if a route is in mode http, but the clients that use it through this host's stand-in

@@ -8,12 +8,15 @@ use discovery::docker::ContainerDiagnosis;
 use problem::{Finding, Mark, Problem, shell_quote};
 use sys::text::{format_list_up_to, suggest::similar_names};
 
-use super::{DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, build_part, problem_to_step, project};
+use super::{
+    DOCTOR_COMMAND, ExplainContext, LIST_ITEMS_MAX, explanation_from_steps, problem_to_step,
+    project,
+};
 use crate::schema::Part;
 
 pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
     if let Some(ambiguous) = ambiguous_subject_problem(subject, world) {
-        return build_part(format!("{subject:?}"), vec![ambiguous.into()]);
+        return explanation_from_steps(format!("{subject:?}"), vec![ambiguous.into()]);
     }
     let is_meant = |candidate: &&ContainerDiagnosis| {
         [&*candidate.name, &candidate.service, &candidate.id].contains(&subject)
@@ -82,7 +85,7 @@ pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
         [] => record
             .because("no service has a similar name")
             .fix("check that the container runs and has the labels of a service")
-            .run(match world.has_pods() {
+            .run(match world.announces_only_pods() {
                 true => "kubectl get pods --all-namespaces --label-columns ServiceName",
                 false => "docker ps",
             }),
@@ -106,7 +109,7 @@ pub(super) fn explain(subject: &str, world: &ExplainContext) -> Part {
     {
         steps.extend(project::data_home_steps(service, None, world));
     }
-    build_part(format!("{subject:?}"), steps)
+    explanation_from_steps(format!("{subject:?}"), steps)
 }
 
 fn is_in_known_project(subject: &str, world: &ExplainContext) -> bool {

@@ -103,9 +103,9 @@ enum Permission {
     /// Read access to the endpoints inherited from Go Sidecar.
     Read,
     /// The static files of the web UI, which contain no data.
-    PageFile,
+    UiFile,
     /// Read access to `/api/v2`, which the web UI uses.
-    Page,
+    ReadV2,
     /// Requests that change state, and those below `/debug/`, such as a CPU profile.
     Change,
 }
@@ -118,8 +118,8 @@ impl Permission {
             _ if *method == Method::OPTIONS => Self::Probe,
             _ if !is_read || path.starts_with("/debug/") => Self::Change,
             "/" | "/health" | "/ready" => Self::Probe,
-            _ if path == "/ui" || path.starts_with("/ui/") => Self::PageFile,
-            _ if path.starts_with("/api/v2/") => Self::Page,
+            _ if path == "/ui" || path.starts_with("/ui/") => Self::UiFile,
+            _ if path.starts_with("/api/v2/") => Self::ReadV2,
             _ => Self::Read,
         }
     }
@@ -295,8 +295,8 @@ impl AccessPolicy {
             self.check_host_header(&head.headers)?;
         }
         let needs_token = match permission {
-            Permission::Probe | Permission::PageFile => false,
-            Permission::Read | Permission::Page => self.needs_token_to_read(client),
+            Permission::Probe | Permission::UiFile => false,
+            Permission::Read | Permission::ReadV2 => self.needs_token_to_read(client),
             Permission::Change => true,
         };
         if !needs_token || has_good_token {

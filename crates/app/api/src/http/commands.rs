@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 use super::{
     Api, MemberCommands,
     open_connections::await_connections_closed,
-    query::{Query, invalid_parameter},
+    query::{QueryParameters, invalid_parameter},
     request_handler::RequestHandler,
     response::{HandlerResult, JSON_CONTENT_TYPE, body, go_json_string, reject},
 };
@@ -79,7 +79,7 @@ pub(super) async fn handle_drain(
     let ((timeout, wait), idle) = match api_version {
         ApiVersion::Legacy => ((None, None), None),
         ApiVersion::V2 => {
-            let query = Query::parse(head, allowed_query_parameters(command.undrain))?;
+            let query = QueryParameters::parse(head, allowed_query_parameters(command.undrain))?;
             let idle = query.duration(
                 "idle",
                 CONFIRMATION_WAIT_MAX,
@@ -255,7 +255,7 @@ fn allowed_query_parameters(undrain: bool) -> &'static [&'static str] {
 /// Parses the `timeout` and `wait` parameters. Empty and repeated values are rejected, like unknown
 /// parameters: with a mistyped `timeout`, a drain would never end.
 pub(super) fn parse_timeout_and_wait(
-    query: &Query,
+    query: &QueryParameters,
 ) -> HandlerResult<(Option<Duration>, Option<Duration>)> {
     let duration = |name, range: RangeInclusive<Duration>, expected| match *query.values_of(name) {
         [] => Ok(None),
@@ -280,7 +280,7 @@ mod tests {
 
     fn parsed(query: &str, undrain: bool) -> HandlerResult<(Option<Duration>, Option<Duration>)> {
         let request = axum::http::Request::post(format!("/?{query}")).body(());
-        parse_timeout_and_wait(&Query::parse(
+        parse_timeout_and_wait(&QueryParameters::parse(
             &request.unwrap().into_parts().0,
             allowed_query_parameters(undrain),
         )?)

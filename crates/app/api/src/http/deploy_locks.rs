@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::{
     MemberCommands,
     host_drain::reject_as_stopping,
-    query::Query,
+    query::QueryParameters,
     response::{HandlerResult, json},
 };
 use crate::schema::{Turn, TurnOutcome, encode};
@@ -19,7 +19,7 @@ pub(super) async fn handle_acquire(
     service: String,
     head: &Parts,
 ) -> HandlerResult {
-    Query::parse(head, &[])?;
+    QueryParameters::parse(head, &[])?;
     let (outcome_tx, outcome_rx) = oneshot::channel();
     let request = HolderRequest::DeployLock {
         service,
@@ -46,7 +46,7 @@ pub(super) async fn handle_release(
     service: String,
     head: &Parts,
 ) -> HandlerResult {
-    Query::parse(head, &[])?;
+    QueryParameters::parse(head, &[])?;
     let request = HolderRequest::ReleaseDeployLock(service);
     member
         .locks_tx

@@ -4,7 +4,7 @@ use axum::http::{StatusCode, request::Parts};
 
 use super::{
     Api, MemberCommands,
-    query::Query,
+    query::QueryParameters,
     response::{HandlerResult, json, reject},
 };
 use crate::schema::{ForgottenHost, encode};
@@ -17,7 +17,7 @@ pub(super) async fn handle_forget_host(
     name: String,
     head: &Parts,
 ) -> HandlerResult {
-    Query::parse(head, &[])?;
+    QueryParameters::parse(head, &[])?;
     let snapshot = api.views_rx.borrow().catalog.clone();
     if snapshot.members.contains_key(&*name) {
         let message = format!(

@@ -18,9 +18,9 @@ use super::{
         body, empty, error, json, redirect, reject, with_header,
     },
     response_cache::{CatalogBodyKind, ServiceBodyKind},
-    router::{ApiEndpoint, Command, RouteError, resolve},
+    router::{ApiCommand, ApiEndpoint, RouteError, resolve},
     servers_page, ui,
-    watch::Watcher,
+    watch::CatalogWatchStream,
 };
 use crate::schema::{Ready, encode};
 
@@ -68,7 +68,7 @@ impl RequestHandler {
     async fn handle_endpoint(&self, target: ApiEndpoint, head: &Parts) -> HandlerResult {
         let (view, envoy) = (|| self.api.views_rx.borrow().clone(), self.api.envoy_v1);
         Ok(match target {
-            ApiEndpoint::Home => redirect_to_ui(),
+            ApiEndpoint::RootRedirect => redirect_to_ui(),
             ApiEndpoint::Ui(file) => ui_file_response(&self.api.page, file, head),
             ApiEndpoint::UiIndexRedirect => redirect("./"),
             ApiEndpoint::Servers => {
@@ -83,7 +83,7 @@ impl RequestHandler {
             }
             ApiEndpoint::OneService(name) => allow_any_origin(self.one_service_response(&name)),
             ApiEndpoint::Watch => self.streaming_response(JSON_CONTENT_TYPE, || {
-                Watcher::new(head, &self.document_cache)
+                CatalogWatchStream::new(head, &self.document_cache)
             })?,
             ApiEndpoint::Command(command) => self.handle_command(command, head).await?,
             ApiEndpoint::Preflight => allow_any_origin(empty(StatusCode::OK)),
@@ -116,39 +116,41 @@ impl RequestHandler {
         })
     }
 
-    async fn handle_command(&self, command: Command, head: &Parts) -> HandlerResult {
+    async fn handle_command(&self, command: ApiCommand, head: &Parts) -> HandlerResult {
         let api = &self.api;
         let member = api
             .member_commands()
             .or_else(|refusal| reject(StatusCode::FORBIDDEN, refusal))?;
         match command {
-            Command::Drain(drain) => commands::handle_drain(self, member, drain, head).await,
-            Command::ForgetHost(name) => forget::handle_forget_host(api, member, name, head).await,
-            Command::SetHome(name) => homes::set_home(api, member, name, head).await,
-            Command::ForgetHome(name) => homes::forget_home(api, member, name, head).await,
-            Command::AcquireDeployLock(name) => {
+            ApiCommand::Drain(drain) => commands::handle_drain(self, member, drain, head).await,
+            ApiCommand::ForgetHost(name) => {
+                forget::handle_forget_host(api, member, name, head).await
+            }
+            ApiCommand::SetHome(name) => homes::set_home(api, member, name, head).await,
+            ApiCommand::ForgetHome(name) => homes::forget_home(api, member, name, head).await,
+            ApiCommand::AcquireDeployLock(name) => {
                 deploy_locks::handle_acquire(member, name, head).await
             }
-            Command::ReleaseDeployLock(name) => {
+            ApiCommand::ReleaseDeployLock(name) => {
                 deploy_locks::handle_release(member, name, head).await
             }
-            Command::TakeHold(name) => holds::handle_take_hold(member, name, head).await,
-            Command::EndHold(name) => holds::handle_end_hold(member, name, head).await,
-            Command::RecordDeploy(name) => {
+            ApiCommand::TakeHold(name) => holds::handle_take_hold(member, name, head).await,
+            ApiCommand::EndHold(name) => holds::handle_end_hold(member, name, head).await,
+            ApiCommand::RecordDeploy(name) => {
                 problems::record_legacy_deploy(member, &name, head).await
             }
-            Command::RecordDeployEvent(name) => {
+            ApiCommand::RecordDeployEvent(name) => {
                 problems::record_deploy_event(member, &name, head).await
             }
-            Command::DrainHost => host_drain::drain(api, member, head).await,
-            Command::UndrainHost => host_drain::undrain(api, member, head).await,
-            Command::ChangeKeys(order) => {
+            ApiCommand::DrainHost => host_drain::drain(api, member, head).await,
+            ApiCommand::UndrainHost => host_drain::undrain(api, member, head).await,
+            ApiCommand::ChangeKeys(order) => {
                 key_commands::handle_key_change(member, order, head).await
             }
-            Command::Join => key_commands::join(member, head).await,
-            Command::Invite => key_commands::invite(member, head).await,
-            Command::InviteGuest => key_commands::invite_guest(member, head).await,
-            Command::Expel(host) => key_commands::expel(api, member, host, head).await,
+            ApiCommand::Join => key_commands::join(member, head).await,
+            ApiCommand::Invite => key_commands::invite(member, head).await,
+            ApiCommand::InviteGuest => key_commands::invite_guest(member, head).await,
+            ApiCommand::Expel(host) => key_commands::expel(api, member, host, head).await,
         }
     }
 

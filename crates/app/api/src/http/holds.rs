@@ -13,7 +13,7 @@ use super::{
     MemberCommands,
     commands::COMMAND_TIMEOUT,
     host_drain::reject_as_stopping,
-    query::Query,
+    query::QueryParameters,
     response::{HandlerResult, json, reject},
 };
 use crate::schema::{Hold, encode};
@@ -25,7 +25,7 @@ pub(super) async fn handle_take_hold(
     service: String,
     head: &Parts,
 ) -> HandlerResult {
-    let query = Query::parse(head, &["except"])?;
+    let query = QueryParameters::parse(head, &["except"])?;
     let lists = query.values_of("except");
     let ids = lists.iter().flat_map(|list| list.split_terminator(','));
     let ids = ids.map(|id| {
@@ -44,7 +44,7 @@ pub(super) async fn handle_end_hold(
     service: String,
     head: &Parts,
 ) -> HandlerResult {
-    Query::parse(head, &[])?;
+    QueryParameters::parse(head, &[])?;
     send_hold_operation(member, service, HoldOperation::End).await
 }
 

@@ -13,7 +13,7 @@ use super::{
     Api, MemberCommands,
     access::remote_client,
     inventories,
-    query::{Query, invalid_parameter},
+    query::{QueryParameters, invalid_parameter},
     response::{HandlerResult, json, no_cache, reject},
 };
 use crate::schema::{Home, HomeChange, Homes, encode};
@@ -93,7 +93,7 @@ pub(super) fn current_homes(api: &Api) -> Homes {
 /// Responds with the list of homes. With `probe`, first queries each home host to find those that
 /// do not respond.
 pub(super) async fn handle_list_homes(api: &Api, head: &Parts) -> HandlerResult {
-    let probes = Query::parse(head, &["probe"])?.flag("probe")?;
+    let probes = QueryParameters::parse(head, &["probe"])?.flag("probe")?;
     let silent = match home_manager(api) {
         Some(keeper) if probes => keeper.unresponsive_homes().await,
         _ => Vec::new(),
@@ -113,7 +113,7 @@ pub(super) async fn set_home(
     service: String,
     head: &Parts,
 ) -> HandlerResult {
-    let query = Query::parse(head, &["host", "reason", "force"])?;
+    let query = QueryParameters::parse(head, &["host", "reason", "force"])?;
     let reason = match query.get("reason") {
         None | Some("command") => HomeReason::Command,
         Some("move") => HomeReason::Move,
@@ -186,7 +186,7 @@ pub(super) async fn forget_home(
     service: String,
     head: &Parts,
 ) -> HandlerResult {
-    Query::parse(head, &[])?;
+    QueryParameters::parse(head, &[])?;
     let view = api.views_rx.borrow().clone();
     if view.host.homes.get(&service).is_none() {
         let message = format!(

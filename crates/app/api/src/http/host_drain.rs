@@ -22,8 +22,8 @@ use tokio::{
 use super::{
     Api, MemberCommands,
     commands::{COMMAND_TIMEOUT, await_drains_saved, parse_timeout_and_wait},
-    open_connections::{Connections, await_connections_closed},
-    query::Query,
+    open_connections::{OpenConnections, await_connections_closed},
+    query::QueryParameters,
     response::{HandlerResult, JSON_CONTENT_TYPE, body, reject},
     v2::wait::is_routed,
 };
@@ -41,7 +41,7 @@ const SERVICES_NAMED_MAX: usize = 16;
 const CLIENTS_NAMED_MAX: usize = 4;
 
 pub(super) async fn drain(api: &Api, member: &MemberCommands, head: &Parts) -> HandlerResult {
-    let query = Query::parse(head, &["timeout", "wait", "force"])?;
+    let query = QueryParameters::parse(head, &["timeout", "wait", "force"])?;
     let (timeout, wait) = parse_timeout_and_wait(&query)?;
     let is_forced = query.flag("force")?;
     let until = Instant::now() + wait.unwrap_or(DEFAULT_DRAIN_WAIT);
@@ -64,7 +64,7 @@ pub(super) async fn drain(api: &Api, member: &MemberCommands, head: &Parts) -> H
 }
 
 pub(super) async fn undrain(api: &Api, member: &MemberCommands, head: &Parts) -> HandlerResult {
-    let (_, wait) = parse_timeout_and_wait(&Query::parse(head, &["wait"])?)?;
+    let (_, wait) = parse_timeout_and_wait(&QueryParameters::parse(head, &["wait"])?)?;
     let until = Instant::now() + wait.unwrap_or(DEFAULT_DRAIN_WAIT);
     await_complete_view(api, until).await?;
     let kept = send_drain_operation(member, DrainOperation::Undrain).await?;
@@ -110,7 +110,7 @@ pub async fn await_clients_moved(api: &Api, within: Duration) {
 fn serves_only_irreplaceable_services(view: &View) -> bool {
     let mut serving = proxied_local_instances(view);
     serving.retain(|record| record.is_alive());
-    let last = services_without_substitute(&serving, view);
+    let last = services_served_only_here(&serving, view);
     serving.iter().all(|record| last.contains(&*record.name))
 }
 
@@ -150,7 +150,7 @@ fn are_checks_passed(view: &View) -> bool {
 
 /// Returns the names of the services, among `instances`, that have a ServicePort which no other
 /// host serves. Hosts that this host cannot connect to do not count as serving it.
-fn services_without_substitute<'a>(
+fn services_served_only_here<'a>(
     instances: &'a [Arc<Service>],
     view: &'a View,
 ) -> BTreeSet<&'a str> {
@@ -177,7 +177,7 @@ fn service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
 
 /// Fails if one of these instances belongs to a service that no other host serves.
 fn check_no_outage(instances: &[Arc<Service>], view: &View) -> HandlerResult<()> {
-    let services = services_without_substitute(instances, view);
+    let services = services_served_only_here(instances, view);
     if services.is_empty() {
         return Ok(());
     }
@@ -266,13 +266,13 @@ async fn host_drain_response(
     member: &MemberCommands,
     kept: &StoredDrains,
     instances: &[Arc<Service>],
-    connections: Vec<Connections>,
+    connections: Vec<OpenConnections>,
     applied: Applied,
 ) -> HandlerResult {
     // Revision 0 means that nothing has changed since startup, so there is nothing to save.
     let saved = kept.revision == 0 || await_drains_saved(member, kept.revision).await;
     let view = current_view(api);
-    let mut down = services_without_substitute(instances, &view);
+    let mut down = services_served_only_here(instances, &view);
     for record in instances.iter().filter(|record| record.is_alive()) {
         down.remove(&*record.name);
     }

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 
 use super::{
     Api, MemberCommands,
-    query::Query,
+    query::QueryParameters,
     response::{HandlerResult, json, reject},
     v2,
 };
@@ -48,12 +48,13 @@ fn require_key_store(member: &MemberCommands) -> HandlerResult<&Arc<KeyStore>> {
 /// returns the file's content.
 async fn consume_proof(
     member: &MemberCommands,
-    query: &Query,
+    query: &QueryParameters,
 ) -> HandlerResult<Zeroizing<Vec<u8>>> {
     let directory = member.state_directory.clone();
     let text = query.get("proof").unwrap_or_default().to_owned();
     // Checking the proof reads a file in the state directory, so run it on a blocking thread.
-    let spending = run_blocking_work(move || command_proof::consume(directory.path()?, &text));
+    let spending =
+        run_blocking_work(move || command_proof::consume_proof(directory.path()?, &text));
     let Some(content) = spending.await else {
         let message = "only `sidecar join`, `join-token`, `invite` and `expel` on this host may change the keys, as a user who can write to SIDECAR_STATE_DIR";
         return reject(StatusCode::FORBIDDEN, message);
@@ -67,7 +68,7 @@ pub(super) async fn handle_key_change(
     wanted: KeyChange,
     head: &Parts,
 ) -> HandlerResult {
-    let query = Query::parse(head, &["proof", "without"])?;
+    let query = QueryParameters::parse(head, &["proof", "without"])?;
     let keys = require_key_store(member)?;
     consume_proof(member, &query).await?;
     let report = change_keys(keys, wanted, &hosts_that_may_lose_contact(&query)).await;
@@ -81,7 +82,7 @@ pub(super) async fn handle_key_change(
 /// Authorises a request by its proof file, and parses the command from that file's content.
 async fn parse_authorised_command<T: DeserializeOwned>(
     member: &MemberCommands,
-    query: &Query,
+    query: &QueryParameters,
 ) -> HandlerResult<T> {
     let Ok(order) = serde_json::from_slice(&consume_proof(member, query).await?) else {
         let message = "the agent cannot read the request; run the command with the \
@@ -93,7 +94,7 @@ async fn parse_authorised_command<T: DeserializeOwned>(
 
 /// Asks the agent to join a cluster, with the join line from the request's proof file.
 pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult {
-    let query = Query::parse(head, &["proof"])?;
+    let query = QueryParameters::parse(head, &["proof"])?;
     if member.state_directory.path().is_none() {
         let message = "this agent cannot store a join line: make its SIDECAR_STATE_DIR writable and restart it, or set SIDECAR_JOIN";
         return reject(StatusCode::CONFLICT, message);
@@ -114,7 +115,7 @@ pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult
 
 /// Adds the host invitation that the request's proof file describes.
 pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> HandlerResult {
-    let query = Query::parse(head, &["proof"])?;
+    let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?;
     let order = parse_authorised_command(member, &query).await?;
     let invitation = commands::invite(keys, order).await;
@@ -126,7 +127,7 @@ pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> HandlerResu
 
 /// Adds the guest invitation that the request's proof file describes.
 pub(super) async fn invite_guest(member: &MemberCommands, head: &Parts) -> HandlerResult {
-    let query = Query::parse(head, &["proof"])?;
+    let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?;
     let order: GuestRequest = parse_authorised_command(member, &query).await?;
     let fingerprint = order.fingerprint;
@@ -145,7 +146,7 @@ pub(super) async fn expel(
     subject: String,
     head: &Parts,
 ) -> HandlerResult {
-    let query = Query::parse(head, &["proof"])?;
+    let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?.clone();
     consume_proof(member, &query).await?;
     // Run in a separate task, since a disconnecting client would otherwise cancel the change
@@ -178,11 +179,11 @@ pub(super) async fn expel(
             .collect(),
         done: report.change.is_done,
         confirmed: report.change.confirmed.into_iter().collect(),
-        away: report.away.into_iter().collect(),
+        away: report.offline_hosts.into_iter().collect(),
         unconfirmed: host_problems(&report.change.problems),
-        cancelled_invitations: report.cancelled,
+        cancelled_invitations: report.cancelled_invitations,
         guest: report.is_guest,
-        ended_guests: report.guests.into_iter().collect(),
+        ended_guests: report.revoked_guests.into_iter().collect(),
     })))
 }
 
@@ -196,7 +197,7 @@ fn host_problems(problems: &KeyProblems) -> Vec<HostProblem> {
 
 /// Returns the host names in the query parameter `without`. It may be repeated, and each value may
 /// be a comma-separated list.
-fn hosts_that_may_lose_contact(query: &Query) -> BTreeSet<String> {
+fn hosts_that_may_lose_contact(query: &QueryParameters) -> BTreeSet<String> {
     let list = query.values_of("without").join(",");
     let names = list.split(',').filter(|name| !name.is_empty());
     names.map(str::to_owned).collect()

@@ -155,12 +155,12 @@ pub struct Api {
     /// Returns `true` if gossip is encrypted; must not block.
     pub encrypted: Arc<dyn Fn() -> bool + Send + Sync>,
     /// Whether this process is an agent in the cluster, or a guest (`sidecar connect`).
-    pub role: Role,
+    pub role: ProcessRole,
 }
 
 /// The kind of process that serves the API.
 #[derive(Debug, Clone)]
-pub enum Role {
+pub enum ProcessRole {
     /// An agent, with the channels that carry out its commands.
     Member(Box<MemberCommands>),
     /// `sidecar connect`, with its status. It takes no commands.
@@ -186,7 +186,7 @@ pub struct MemberCommands {
     /// Reads the container inventories of all hosts; `None` without gossip.
     pub inventories: Option<cluster_state::inventories::InventoryReader>,
     /// Collects the problems and the deployed versions of all hosts; `None` without gossip.
-    pub problems: Option<Arc<crate::cluster_problems::ProblemReader>>,
+    pub problems: Option<Arc<crate::cluster_problems::ClusterProblemCollector>>,
     /// Version of the drain state last written to disk.
     pub drains_written_rx: channel::Receiver<cluster_state::drains::drains_file::WriteStatus>,
     /// The store of the gossip keys; `None` unless the agent has a join line and so manages the
@@ -204,8 +204,8 @@ impl Api {
     /// commands.
     fn member_commands(&self) -> Result<&MemberCommands, &'static str> {
         match &self.role {
-            Role::Member(commands) => Ok(commands),
-            Role::Guest(_) => {
+            ProcessRole::Member(commands) => Ok(commands),
+            ProcessRole::Guest(_) => {
                 Err("this is a guest, which only uses services: run the command on a member")
             }
         }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use catalog::{Protocol, Service};
-use net::connections::{Connection, ConnectionObserver, InstancePort};
+use net::connections::{ConnectionObserver, InstancePort, OpenConnection};
 use routes::View;
 use sys::task::run_blocking_work;
 use tokio::time::{Instant, sleep};
@@ -13,7 +13,7 @@ const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Open connections of an instance; `None` if the agent sees none, but cannot observe all its
 /// ports.
-pub(super) type Connections = Option<BTreeSet<Connection>>;
+pub(super) type OpenConnections = Option<BTreeSet<OpenConnection>>;
 
 /// Waits until each instance has been seen without a connection, or until `until`. Returns the
 /// remaining connections.
@@ -21,7 +21,7 @@ pub(super) async fn await_connections_closed(
     view: &View,
     instances: &[Arc<Service>],
     until: Instant,
-) -> Vec<Connections> {
+) -> Vec<OpenConnections> {
     let mut owners = Vec::new();
     let mut ports = Vec::new();
     for (index, record) in instances.iter().enumerate() {

@@ -7,12 +7,12 @@ use traffic::TrafficQuery;
 
 use super::{
     Api, MemberCommands,
-    query::{Query, invalid_parameter},
+    query::{QueryParameters, invalid_parameter},
     request_body::RequestBody,
     response::{HandlerResult, json, reject},
 };
 use crate::{
-    cluster_problems::ProblemReader,
+    cluster_problems::ClusterProblemCollector,
     metrics::deploys,
     schema::{ClusterProblems, DeployNoted, encode},
 };
@@ -25,7 +25,7 @@ const LISTING_FAILED_MESSAGE: &str = "Docker did not list the project's containe
 
 /// Returns the reader of cluster-wide problems; `None` in `sidecar connect`, whose responses are
 /// then empty.
-fn problem_reader(api: &Api) -> Option<&ProblemReader> {
+fn problem_reader(api: &Api) -> Option<&ClusterProblemCollector> {
     api.member_commands().ok()?.problems.as_deref()
 }
 
@@ -49,7 +49,7 @@ pub(super) async fn deploy_status(
     project: &str,
     head: &Parts,
 ) -> HandlerResult<DeployStatus> {
-    let asks_peers = Query::parse(head, &["peers"])?.flag("peers")?;
+    let asks_peers = QueryParameters::parse(head, &["peers"])?.flag("peers")?;
     let Some(reader) = problem_reader(api) else {
         return Ok(DeployStatus::default());
     };
@@ -87,7 +87,7 @@ pub(super) async fn record_deploy_event(
     project: &str,
     head: &Parts,
 ) -> HandlerResult {
-    Query::parse(head, &[])?;
+    QueryParameters::parse(head, &[])?;
     apply_deploy_events(member, project, vec![RequestBody::read_json(head).await?]).await
 }
 
@@ -97,7 +97,7 @@ pub(super) async fn record_legacy_deploy(
     project: &str,
     head: &Parts,
 ) -> HandlerResult {
-    let commit = Query::parse(head, &["commit"])?
+    let commit = QueryParameters::parse(head, &["commit"])?
         .get("commit")
         .map(str::to_owned);
     validate_identifier("commit", commit.as_deref().unwrap_or_default())?;

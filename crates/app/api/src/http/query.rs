@@ -13,7 +13,7 @@ use super::response::{HandlerResult, Rejection, reject};
 
 /// The parameters of a request.
 #[derive(Debug)]
-pub(super) struct Query(Vec<(String, String)>);
+pub(super) struct QueryParameters(Vec<(String, String)>);
 
 /// Rejects the value of a parameter.
 pub(super) fn invalid_parameter(name: &str, value: &str, expected: &str) -> Rejection {
@@ -21,7 +21,7 @@ pub(super) fn invalid_parameter(name: &str, value: &str, expected: &str) -> Reje
     Rejection(StatusCode::BAD_REQUEST, message)
 }
 
-impl Query {
+impl QueryParameters {
     /// Parses the query, which may contain only parameters with these names.
     pub(super) fn parse(head: &Parts, names: &[&str]) -> HandlerResult<Self> {
         let pairs = extract::Query::<Vec<(String, String)>>::try_from_uri(&head.uri);

@@ -16,7 +16,7 @@ use super::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ApiEndpoint {
     /// `/`: redirects to the web UI.
-    Home,
+    RootRedirect,
     /// The web UI's page, or one of its static files.
     Ui(&'static ui::StaticFile),
     /// `/ui/index.html`, which redirects to the page.
@@ -32,7 +32,7 @@ pub(super) enum ApiEndpoint {
     /// A streaming response: the catalog now, and again after each change.
     Watch,
     /// A request that changes state. Only agents accept these; `sidecar connect` does not.
-    Command(Command),
+    Command(ApiCommand),
     /// A CORS preflight request.
     Preflight,
     /// A known resource with an unsupported file extension.
@@ -60,7 +60,7 @@ pub(super) enum ApiEndpoint {
 
 /// A POST request that changes state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Command {
+pub(super) enum ApiCommand {
     /// Drains or undrains an instance of this host.
     Drain(DrainCommand),
     /// Forgets a dead host, by name.
@@ -125,14 +125,14 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
     let decode = |segment| percent_decode(segment).ok_or(RouteError::NotFound);
     let drain = |id, order, api_version| {
         let (id, undrain) = (decode(id)?, order == "undrain");
-        post(Command::Drain(DrainCommand {
+        post(ApiCommand::Drain(DrainCommand {
             id,
             undrain,
             api_version,
         }))
     };
     match *segments {
-        [""] => get(ApiEndpoint::Home),
+        [""] => get(ApiEndpoint::RootRedirect),
         ["ui"] | ["ui", ""] => read(ApiEndpoint::Ui(ui::index_file())),
         ["ui", "index.html"] => read(ApiEndpoint::UiIndexRedirect),
         ["ui", name] => read(ApiEndpoint::Ui(
@@ -156,28 +156,30 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         {
             drain(id, order, ApiVersion::V2)
         }
-        ["api", "v2", "hosts", name, "forget"] => post(Command::ForgetHost(decode(name)?)),
-        ["api", "v2", "hosts", name, "expel"] => post(Command::Expel(decode(name)?)),
-        ["api", "v2", "homes", name] if !name.is_empty() => post(Command::SetHome(decode(name)?)),
-        ["api", "v2", "homes", name, "forget"] => post(Command::ForgetHome(decode(name)?)),
-        ["api", "v2", "turns", name, "take"] => post(Command::AcquireDeployLock(decode(name)?)),
-        ["api", "v2", "turns", name, "end"] => post(Command::ReleaseDeployLock(decode(name)?)),
-        ["api", "v2", "holds", name, "take"] => post(Command::TakeHold(decode(name)?)),
-        ["api", "v2", "holds", name, "end"] => post(Command::EndHold(decode(name)?)),
+        ["api", "v2", "hosts", name, "forget"] => post(ApiCommand::ForgetHost(decode(name)?)),
+        ["api", "v2", "hosts", name, "expel"] => post(ApiCommand::Expel(decode(name)?)),
+        ["api", "v2", "homes", name] if !name.is_empty() => {
+            post(ApiCommand::SetHome(decode(name)?))
+        }
+        ["api", "v2", "homes", name, "forget"] => post(ApiCommand::ForgetHome(decode(name)?)),
+        ["api", "v2", "turns", name, "take"] => post(ApiCommand::AcquireDeployLock(decode(name)?)),
+        ["api", "v2", "turns", name, "end"] => post(ApiCommand::ReleaseDeployLock(decode(name)?)),
+        ["api", "v2", "holds", name, "take"] => post(ApiCommand::TakeHold(decode(name)?)),
+        ["api", "v2", "holds", name, "end"] => post(ApiCommand::EndHold(decode(name)?)),
         ["api", "v2", "deploys", name] if !name.is_empty() => {
-            post(Command::RecordDeploy(decode(name)?))
+            post(ApiCommand::RecordDeploy(decode(name)?))
         }
         ["api", "v2", "deploys", name, "events"] if !name.is_empty() => {
-            post(Command::RecordDeployEvent(decode(name)?))
+            post(ApiCommand::RecordDeployEvent(decode(name)?))
         }
-        ["api", "v2", "host", "join"] => post(Command::Join),
-        ["api", "v2", "invitations"] => post(Command::Invite),
-        ["api", "v2", "guests"] => post(Command::InviteGuest),
-        ["api", "v2", "host", "drain"] => post(Command::DrainHost),
-        ["api", "v2", "host", "undrain"] => post(Command::UndrainHost),
-        ["api", "v2", "gossip-keys", "rotate"] => post(Command::ChangeKeys(KeyChange::Rotate)),
-        ["api", "v2", "gossip-keys", "finish"] => post(Command::ChangeKeys(KeyChange::Finish)),
-        ["api", "v2", "gossip-keys", "open"] => post(Command::ChangeKeys(KeyChange::Open)),
+        ["api", "v2", "host", "join"] => post(ApiCommand::Join),
+        ["api", "v2", "invitations"] => post(ApiCommand::Invite),
+        ["api", "v2", "guests"] => post(ApiCommand::InviteGuest),
+        ["api", "v2", "host", "drain"] => post(ApiCommand::DrainHost),
+        ["api", "v2", "host", "undrain"] => post(ApiCommand::UndrainHost),
+        ["api", "v2", "gossip-keys", "rotate"] => post(ApiCommand::ChangeKeys(KeyChange::Rotate)),
+        ["api", "v2", "gossip-keys", "finish"] => post(ApiCommand::ChangeKeys(KeyChange::Finish)),
+        ["api", "v2", "gossip-keys", "open"] => post(ApiCommand::ChangeKeys(KeyChange::Open)),
         ["api", "v2", ref rest @ ..] if !rest.is_empty() => {
             let v2_endpoint = v2::resolve(rest, percent_decode).ok_or(RouteError::NotFound)?;
             read(ApiEndpoint::V2(v2_endpoint))
@@ -375,7 +377,7 @@ mod tests {
             };
             assert_eq!(
                 resolve(&Method::POST, path),
-                Ok(ApiEndpoint::Command(Command::Drain(drain)))
+                Ok(ApiEndpoint::Command(ApiCommand::Drain(drain)))
             );
         }
     }
@@ -396,6 +398,6 @@ mod tests {
         let style = ui::file_by_name("style.css").unwrap();
         assert_eq!(get("/ui/style.css"), Ok(ApiEndpoint::Ui(style)));
         assert_eq!(get("/ui/other.css"), Err(RouteError::NotFound));
-        assert_eq!(get("/"), Ok(ApiEndpoint::Home));
+        assert_eq!(get("/"), Ok(ApiEndpoint::RootRedirect));
     }
 }

@@ -35,7 +35,7 @@ impl CatalogTotals {
 }
 
 fn is_removed(snapshot: &Snapshot, record: &Service) -> bool {
-    record.is_tombstone() && !snapshot.is_down(record)
+    record.is_tombstone() && !snapshot.is_lost_with_dead_host(record)
 }
 
 /// Marks the services of a traffic summary that are down. This includes services that still get
@@ -98,8 +98,8 @@ pub(super) fn encode_instances<'a>(
 #[cfg(test)]
 mod tests {
     use catalog::{
-        CatalogState, DecisionContext, DepartedHost, Departure, ExpiryPolicy, HomeReason, Port,
-        PortAccess, RecordAuthor, Status, json,
+        CatalogState, DepartedHost, Departure, ExpiryPolicy, HomeDecisionMetadata, HomeReason,
+        Port, PortAccess, RecordAuthor, Status, json,
     };
 
     use super::*;
@@ -168,7 +168,7 @@ mod tests {
     }
 
     fn homes() -> Homes {
-        let occasion = DecisionContext {
+        let occasion = HomeDecisionMetadata {
             by: "a",
             reason: HomeReason::Restore,
             now: cluster_state::writer::now().wall,

@@ -39,7 +39,7 @@ use cluster_state::{
     drains::drains_file::WriteStatus,
     writer::{DrainOperation, DrainOutcome, DrainRequest, HostDrainRequest, RoutingRequest},
 };
-use health::{CheckEvidence, CheckStatus, Checks};
+use health::{CheckEvidence, CheckStatus, CheckStatuses};
 use proxy::{
     builtin::PlaneStatus,
     plane::{PlaneDetail, Report, Reports},
@@ -249,7 +249,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
     tokio::spawn(event_log.clone().run(Cursor::new(&changes)));
     let mut local = LocalStatus::idle();
     let (by_instance, results) = (passed_check("0f"), Default::default());
-    local.checks_rx = watch::channel(Checks {
+    local.checks_rx = watch::channel(CheckStatuses {
         by_instance,
         results,
     })
@@ -286,7 +286,7 @@ fn api(snapshot: Snapshot) -> (Api, Agent) {
         profiler: None,
         settings: SETTINGS.into(),
         encrypted: Arc::new(|| true),
-        role: Role::Member(Box::new(MemberCommands {
+        role: ProcessRole::Member(Box::new(MemberCommands {
             drain_tx,
             host_drain_tx,
             hold_tx: mpsc::channel(1).0,

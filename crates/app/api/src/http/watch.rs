@@ -17,7 +17,7 @@ use super::{
     streaming::ChunkSource,
 };
 
-pub(super) struct Watcher {
+pub(super) struct CatalogWatchStream {
     kind: CatalogBodyKind,
     document_cache: Arc<ResponseCache>,
     views_rx: watch::Receiver<Arc<View>>,
@@ -25,7 +25,7 @@ pub(super) struct Watcher {
     sent: Option<u64>,
 }
 
-impl Watcher {
+impl CatalogWatchStream {
     /// `by_service=false` in the query selects the whole state.
     pub(super) fn new(head: &Parts, document_cache: &Arc<ResponseCache>) -> Self {
         let query = head.uri.query().unwrap_or_default();
@@ -41,7 +41,7 @@ impl Watcher {
     }
 }
 
-impl ChunkSource for Watcher {
+impl ChunkSource for CatalogWatchStream {
     /// Waits for a change that the client has not received.
     async fn next(&mut self) -> Option<Bytes> {
         while self.sent == Some(self.document_cache.latest().snapshot.changes) {

@@ -50,7 +50,7 @@ pub async fn run(
     resolver: Resolver,
 ) {
     let mut last = MetricValues::default();
-    let mut sender = Sender {
+    let mut sender = StatsdSender {
         receiver,
         resolver,
         open: None,
@@ -69,7 +69,7 @@ pub async fn run(
 }
 
 /// Sends reports to the statsd server, and registers a problem while that fails.
-struct Sender {
+struct StatsdSender {
     receiver: (String, u16),
     resolver: Resolver,
     open: Option<(UdpSocket, Instant)>,
@@ -78,7 +78,7 @@ struct Sender {
     reporter: Reporter,
 }
 
-impl Sender {
+impl StatsdSender {
     async fn send(&mut self, packets: &[Vec<u8>]) {
         let sent = self.try_send(packets).await;
         let receiver = format!("{}:{}", self.receiver.0, self.receiver.1);

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, UdpSocket};
 
 use super::*;
-use discovery::{SourceName, SourceStatus, Sources};
+use discovery::{DiscoveryStatus, SourceName, SourceStatus};
 
 mod reference;
 
@@ -55,7 +55,7 @@ async fn scraped(metrics: &Metrics, expected: &str) {
 }
 
 /// Docker as the only source, with 7 instances.
-fn sources(state: &'static str) -> watch::Receiver<Sources> {
+fn sources(state: &'static str) -> watch::Receiver<DiscoveryStatus> {
     let source = SourceStatus {
         state: state.into(),
         since: String::new(),
@@ -63,7 +63,7 @@ fn sources(state: &'static str) -> watch::Receiver<Sources> {
         instances: 7,
         held_until: None,
     };
-    let mut sources = Sources::default();
+    let mut sources = DiscoveryStatus::default();
     sources.sources.insert(SourceName::Docker, source);
     watch::channel(sources).1
 }

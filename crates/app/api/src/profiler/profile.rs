@@ -13,7 +13,7 @@ use super::{image::ExecutableImage, samples::Stack};
 /// The top-level message of `profile.proto`. Strings are referenced by their index in `texts`,
 /// whose first entry is empty. All other IDs begin at 1.
 #[derive(Clone, PartialEq, Message)]
-struct File {
+struct ProfileProto {
     #[prost(message, repeated, tag = "1")]
     sample_types: Vec<Unit>,
     #[prost(message, repeated, tag = "2")]
@@ -101,7 +101,7 @@ struct Function {
 /// A profile under construction.
 #[derive(Debug, Default)]
 pub(super) struct Profile {
-    file: File,
+    file: ProfileProto,
     texts: HashMap<String, i64>,
     functions: HashMap<i64, u64>,
 }

@@ -84,7 +84,7 @@ impl Counts {
             Status::Draining => &mut self.draining,
             Status::Tombstone => &mut self.tombstone,
         } += 1;
-        self.down += u64::from(snapshot.is_down(instance));
+        self.down += u64::from(snapshot.is_lost_with_dead_host(instance));
     }
 
     /// Returns the state of a service with these instances.

@@ -22,7 +22,11 @@ impl ServiceSummary {
         let (snapshot, homes) = (expected.snapshot, expected.homes);
         let existing = || instances.iter().filter(|record| !record.is_tombstone());
         let hosts: BTreeSet<&str> = existing().map(|record| record.hostname.as_str()).collect();
-        let down = || instances.iter().filter(|record| snapshot.is_down(record));
+        let down = || {
+            instances
+                .iter()
+                .filter(|record| snapshot.is_lost_with_dead_host(record))
+        };
         let ports = existing()
             .chain(down())
             .flat_map(|record| record.port_list());

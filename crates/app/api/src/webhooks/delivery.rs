@@ -42,7 +42,7 @@ const RETRY_DELAYS: [Duration; 6] = [
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The delivery state of one webhook listener.
-pub(super) struct Delivery {
+pub(super) struct WebhookWorker {
     name: String,
     url: String,
     settings: Arc<WebhookSettings>,
@@ -55,7 +55,7 @@ pub(super) struct Delivery {
     lag: RepeatedFailure,
 }
 
-impl Drop for Delivery {
+impl Drop for WebhookWorker {
     /// Removes the listener's status, however its worker ended.
     fn drop(&mut self) {
         let url = &self.status.url;
@@ -68,7 +68,7 @@ impl Drop for Delivery {
     }
 }
 
-impl Delivery {
+impl WebhookWorker {
     /// Subscribes to the changes from now on.
     pub(super) fn new(name: &str, url: &str, settings: &Arc<WebhookSettings>) -> Self {
         let status = ListenerStatus::new(url);

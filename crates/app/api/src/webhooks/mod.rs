@@ -30,8 +30,8 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use self::delivery::Delivery;
-use discovery::Listeners;
+use self::delivery::WebhookWorker;
+use discovery::WebhookUrls;
 use net::http_client::{HttpClient, without_credentials};
 use routes::View;
 use sys::journal::SharedJournal;
@@ -84,17 +84,17 @@ pub struct WebhookSettings {
 }
 
 /// The active listeners, each with its worker.
-pub struct Dispatcher {
+pub struct WebhookDispatcher {
     settings: Arc<WebhookSettings>,
-    fixed: Listeners,
+    fixed: WebhookUrls,
     /// URL and task by name. Dropping a task aborts it.
     workers: HashMap<String, (String, AbortOnDropHandle<()>)>,
 }
 
-impl Dispatcher {
+impl WebhookDispatcher {
     /// Starts the listeners of the settings. They receive every change from now on.
     pub fn start(settings: WebhookSettings) -> Self {
-        let mut fixed = Listeners::new();
+        let mut fixed = WebhookUrls::new();
         for url in &settings.urls {
             let mut name = format!("UrlListener({})", without_credentials(url));
             // Keep names unique: two URLs may differ only in their hidden credentials.
@@ -108,14 +108,14 @@ impl Dispatcher {
             fixed,
             workers: HashMap::new(),
         };
-        dispatcher.update(Listeners::new());
+        dispatcher.update(WebhookUrls::new());
         dispatcher
     }
 
     /// Keeps the workers in line with the discovered listeners in `listeners_rx`, in addition to
     /// the configured ones. A new listener receives nothing until the next change, as it fetches
     /// the initial state itself.
-    pub async fn run(mut self, mut listeners_rx: watch::Receiver<Listeners>) {
+    pub async fn run(mut self, mut listeners_rx: watch::Receiver<WebhookUrls>) {
         loop {
             let wanted = listeners_rx.borrow_and_update().clone();
             self.update(wanted);
@@ -127,7 +127,7 @@ impl Dispatcher {
     }
 
     /// Starts and stops workers to match the configured listeners plus `wanted`.
-    fn update(&mut self, mut wanted: Listeners) {
+    fn update(&mut self, mut wanted: WebhookUrls) {
         wanted.extend(self.fixed.clone());
         self.workers.retain(|name, (url, _)| {
             let stays = wanted.get(name) == Some(url);
@@ -142,7 +142,7 @@ impl Dispatcher {
                 warn!(listener, "listener ignored: the limit is {LISTENERS_MAX}");
                 continue;
             }
-            let delivery = Delivery::new(&listener, &url, &self.settings);
+            let delivery = WebhookWorker::new(&listener, &url, &self.settings);
             let task = AbortOnDropHandle::new(sys::task::spawn(delivery.run()));
             self.workers.insert(listener, (url, task));
         }
@@ -156,7 +156,7 @@ impl fmt::Debug for WebhookSettings {
     }
 }
 
-impl fmt::Debug for Dispatcher {
+impl fmt::Debug for WebhookDispatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Dispatcher").field(&self.settings).finish()
     }

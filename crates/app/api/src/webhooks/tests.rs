@@ -90,7 +90,7 @@ struct Fixture {
     now: Now,
     changes: SharedJournal<Change>,
     views_tx: watch::Sender<Arc<View>>,
-    listeners_tx: watch::Sender<Listeners>,
+    listeners_tx: watch::Sender<WebhookUrls>,
     status_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
     _task: AbortOnDropHandle<()>,
 }
@@ -106,7 +106,7 @@ impl Fixture {
         let changes = SharedJournal::new(sys::journal::Journal::new(256));
         let view = View::from_snapshot(state.snapshot().clone());
         let (views_tx, views_rx) = watch::channel(Arc::new(view));
-        let (listeners_tx, listeners_rx) = watch::channel(Listeners::new());
+        let (listeners_tx, listeners_rx) = watch::channel(WebhookUrls::new());
         let status_tx = watch::Sender::<BTreeMap<String, ListenerStatus>>::default();
         let settings = WebhookSettings {
             urls,
@@ -116,7 +116,7 @@ impl Fixture {
             client: HttpClient::new(Dialer::new(Resolver::default())),
             status_tx: status_tx.clone(),
         };
-        let dispatcher = Dispatcher::start(settings);
+        let dispatcher = WebhookDispatcher::start(settings);
         let task = tokio::spawn(dispatcher.run(listeners_rx));
         Self {
             state,
@@ -261,14 +261,14 @@ async fn instance_listeners_are_added_and_removed_independently() {
         ("Service(web-1)".to_owned(), first.url()),
         ("Service(silent-2)".to_owned(), silent),
     ];
-    fixture.listeners_tx.send_replace(Listeners::from(all));
+    fixture.listeners_tx.send_replace(WebhookUrls::from(all));
     fixture.served(3).await;
     fixture.announce("aaaaaaaaaaaa");
     assert_eq!(fixed.next().await.instance(), "aaaaaaaaaaaa");
     assert_eq!(first.next().await.instance(), "aaaaaaaaaaaa");
     // The same listener at another URL.
     let moved = [("Service(web-1)".to_owned(), second.url())];
-    fixture.listeners_tx.send_replace(Listeners::from(moved));
+    fixture.listeners_tx.send_replace(WebhookUrls::from(moved));
     fixture.served(2).await;
     fixture.announce("bbbbbbbbbbbb");
     assert_eq!(second.next().await.instance(), "bbbbbbbbbbbb");

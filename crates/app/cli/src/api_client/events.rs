@@ -17,7 +17,7 @@ const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// One server-sent event.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Event {
+pub(crate) struct ServerSentEvent {
     /// ID of the event; empty if it has none.
     pub(crate) id: String,
     /// Event type (field `event`).
@@ -40,7 +40,7 @@ impl Subscription {
 
     /// Returns the events that the next bytes complete, or the reason why the stream has ended.
     /// Cancel safe.
-    pub(crate) async fn next(&mut self) -> Result<Vec<Event>, String> {
+    pub(crate) async fn next(&mut self) -> Result<Vec<ServerSentEvent>, String> {
         match tokio::time::timeout(IDLE_TIMEOUT, self.response.next()).await {
             Ok(Ok(Some(piece))) => self.events.feed(&piece).map_err(|error| error.to_string()),
             Ok(Ok(None)) => Err("the agent closed it".to_owned()),
@@ -54,7 +54,7 @@ impl Subscription {
 #[derive(Debug, Default)]
 struct EventParser {
     line: Vec<u8>,
-    pending: Event,
+    pending: ServerSentEvent,
 }
 
 /// An event exceeds the maximum length.
@@ -64,7 +64,7 @@ struct EventTooLong;
 
 impl EventParser {
     /// Parses the next bytes and returns the events that they complete.
-    fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Event>, EventTooLong> {
+    fn feed(&mut self, bytes: &[u8]) -> Result<Vec<ServerSentEvent>, EventTooLong> {
         let mut events = Vec::new();
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             self.line.extend_from_slice(piece);
@@ -81,7 +81,7 @@ impl EventParser {
     }
 
     /// Handles one line. Returns the pending event if the line is empty, which ends an event.
-    fn handle_line(&mut self, line: &str) -> Option<Event> {
+    fn handle_line(&mut self, line: &str) -> Option<ServerSentEvent> {
         if line.is_empty() {
             let event = std::mem::take(&mut self.pending);
             return (!event.data.is_empty() || !event.name.is_empty()).then_some(event);
@@ -108,8 +108,8 @@ impl EventParser {
 mod tests {
     use super::*;
 
-    fn event(id: &str, name: &str, data: &str) -> Event {
-        Event {
+    fn event(id: &str, name: &str, data: &str) -> ServerSentEvent {
+        ServerSentEvent {
             id: id.to_owned(),
             name: name.to_owned(),
             data: data.to_owned(),

@@ -19,9 +19,9 @@ mod keys;
 #[cfg(target_os = "linux")]
 mod local_host;
 mod members;
-mod open_api;
 mod preview;
 mod projects;
+mod public_api;
 mod release_options;
 mod services;
 mod services_file;

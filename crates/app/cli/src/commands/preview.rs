@@ -4,12 +4,12 @@ use catalog::Port;
 use sys::text::pluralize;
 
 use crate::{
-    static_check::Preview,
+    static_check::StaticFilePreview,
     terminal::{output::Output, table::Table, text::printable_message},
 };
 
 /// Formats the services, routes and warnings of a static file. Empty tables are left out.
-pub fn preview_lines(preview: &Preview, output: &Output) -> Vec<String> {
+pub fn preview_lines(preview: &StaticFilePreview, output: &Output) -> Vec<String> {
     let mut announced = Table::new(["SERVICE", "ID", "HOST", "MODE", "PORTS", "CHECK"]);
     for (service, check) in &preview.services {
         let ports: Vec<String> = service.port_list().iter().map(format_port).collect();

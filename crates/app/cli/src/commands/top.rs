@@ -22,10 +22,10 @@ use crate::{
     api_client::{address::Connection, agent::AgentClient},
     terminal::{
         output::{Output, print_message},
-        screen::{Input, Screen},
+        screen::{Screen, ScreenEvent},
         table::Table,
         text::{abbreviated_list, format_number, printable, printable_message},
-        viewport::Frame,
+        viewport::ScreenFrame,
     },
 };
 
@@ -67,7 +67,7 @@ enum Column {
 
 /// The data of one refresh of `sidecar top`.
 #[derive(Debug)]
-struct Sample {
+struct TrafficSnapshot {
     summary: TrafficSummary,
     /// The services that are down. They are listed separately because their ports may be closed,
     /// and then they have no traffic to show.
@@ -110,7 +110,7 @@ async fn fetch_sample(
     agent: &AgentClient,
     window: &str,
     name: Option<&str>,
-) -> Result<Sample, Error> {
+) -> Result<TrafficSnapshot, Error> {
     let mut summary = agent.traffic(window, None).await?;
     let Services { services, .. } = agent.services().await?;
     let mut down = traffic::down_service_names(&services, &summary.services);
@@ -130,7 +130,7 @@ async fn fetch_sample(
     }
     let has_row = |name: &str| summary.services.iter().any(|figures| figures.name == name);
     let hints = projects::http_hints(&services, &has_row);
-    Ok(Sample {
+    Ok(TrafficSnapshot {
         down,
         hints: Vec::from_iter(
             hints
@@ -148,13 +148,13 @@ async fn fetch_sample_at(
     window: &str,
     name: Option<&str>,
     at: Instant,
-) -> Result<Sample, Error> {
+) -> Result<TrafficSnapshot, Error> {
     sleep_until(at).await;
     fetch_sample(agent, window, name).await
 }
 
 /// Returns the time at which the agent will have new statistics.
-fn next_refresh(latest: &Result<Sample, Error>) -> Instant {
+fn next_refresh(latest: &Result<TrafficSnapshot, Error>) -> Instant {
     let millis = latest
         .as_ref()
         .map_or(0, |sample| sample.summary.refresh_ms);
@@ -166,7 +166,7 @@ fn next_refresh(latest: &Result<Sample, Error>) -> Instant {
 async fn run_live_view(
     agent: &AgentClient,
     options: &Options,
-    first: Sample,
+    first: TrafficSnapshot,
     mut screen: Screen,
 ) -> Result<(), Error> {
     let (mut window, mut sort, mut latest) = (&*options.window, options.sort, Ok(first));
@@ -175,7 +175,7 @@ async fn run_live_view(
     loop {
         screen.draw(|width| match &latest {
             Ok(sample) => build_frame(sample, sort, width),
-            Err(failure) => Frame {
+            Err(failure) => ScreenFrame {
                 head: vec![printable_message(&format!("{failure}; trying again"))],
                 rows: Vec::new(),
             },
@@ -186,13 +186,13 @@ async fn run_live_view(
                 next = Box::pin(fetch_sample_at(agent, window, name, next_refresh(&latest)));
             }
             input = screen.next_input() => match input {
-                Input::End | Input::Letter(b'q') => return Ok(()),
-                Input::Letter(b's') => sort = next_in_cycle(Column::value_variants(), sort),
-                Input::Letter(b'w') => {
+                ScreenEvent::End | ScreenEvent::Letter(b'q') => return Ok(()),
+                ScreenEvent::Letter(b's') => sort = next_in_cycle(Column::value_variants(), sort),
+                ScreenEvent::Letter(b'w') => {
                     window = next_in_cycle(&SUMMARY_WINDOWS.map(|(name, _)| name), window);
                     next = Box::pin(fetch_sample_at(agent, window, name, Instant::now()));
                 }
-                Input::Letter(_) | Input::Redraw => {}
+                ScreenEvent::Letter(_) | ScreenEvent::Redraw => {}
             },
         }
     }
@@ -204,7 +204,7 @@ fn next_in_cycle<T: Copy + PartialEq>(choices: &[T], current: T) -> T {
     choices[position.map_or(0, |index| (index + 1) % choices.len())]
 }
 
-fn build_frame(sample: &Sample, sort: Column, width: usize) -> Frame {
+fn build_frame(sample: &TrafficSnapshot, sort: Column, width: usize) -> ScreenFrame {
     let summary = &sample.summary;
     let mut windows = SUMMARY_WINDOWS.iter();
     let window = windows.find(|(_, seconds)| *seconds == summary.window_seconds);
@@ -225,22 +225,22 @@ fn build_frame(sample: &Sample, sort: Column, width: usize) -> Frame {
     if summary.services.is_empty() {
         head.push(coverage::no_calls_message(summary));
         let rows = Vec::new();
-        return Frame { head, rows };
+        return ScreenFrame { head, rows };
     }
     let mut rows = traffic_table(summary, sort).lines_by_row(width);
     head.extend(rows.remove(0));
-    Frame { head, rows }
+    ScreenFrame { head, rows }
 }
 
 /// Returns the notes to show with the table. They name the failing services, whose rows may be off
 /// screen, and then say which statistics are missing.
 fn failure_and_gap_notes(
-    Sample {
+    TrafficSnapshot {
         summary,
         down,
         hints,
         ..
-    }: &Sample,
+    }: &TrafficSnapshot,
 ) -> Vec<String> {
     let mut notes = Vec::new();
     if !down.is_empty() {
@@ -369,13 +369,13 @@ mod tests {
                 {"name":"web\u001b","unit":"requests","per_second":2,"p50_ms":12,"p99_ms":1004,"waiting":3}]}"#;
         let summary: TrafficSummary = serde_json::from_str(summary).unwrap();
         let down = vec!["mail".to_owned()];
-        let sample = Sample {
+        let sample = TrafficSnapshot {
             summary,
             down,
             hints: Vec::new(),
             unknown: None,
         };
-        let Frame { head, rows } = build_frame(&sample, Column::P99, 80);
+        let ScreenFrame { head, rows } = build_frame(&sample, Column::P99, 80);
         expect![[r#"
             last 1m on 1 of 2 hosts, by p99   w: window  s: sort  q: quit
             down: mail

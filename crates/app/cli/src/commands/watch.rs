@@ -13,7 +13,7 @@ use crate::{
     api_client::{
         address::Connection,
         agent::AgentClient,
-        events::{Event, Subscription},
+        events::{ServerSentEvent, Subscription},
     },
     terminal::{
         output::{Colour, Output, RecurringMessages, print_message, stdout_closed},
@@ -76,7 +76,7 @@ impl Options {
 
     async fn print_event(
         &self,
-        event: &Event,
+        event: &ServerSentEvent,
         agent: &AgentClient,
         down: &mut DownInstances,
         output: &mut Output,

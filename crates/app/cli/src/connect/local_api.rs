@@ -4,7 +4,7 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use api::{
-    http::{self, AccessPolicy, Api, EventLog, HostListCache, Role},
+    http::{self, AccessPolicy, Api, EventLog, HostListCache, ProcessRole},
     local_status::LocalStatus,
     schema::{Plane, StandInDirectory},
 };
@@ -83,7 +83,7 @@ impl LocalApi {
             profiler: None,
             settings: config::print::settings_response(config).into(),
             encrypted: Arc::new(|| true),
-            role: Role::Guest(status_reader),
+            role: ProcessRole::Guest(status_reader),
         };
         Self { api, routing_rx }
     }

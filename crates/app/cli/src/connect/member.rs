@@ -29,7 +29,7 @@ const AGENT_START_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The agent of this host, whose proxy serves the forwarded ports.
 #[derive(Debug)]
-pub(super) struct Member {
+pub(super) struct LocalMemberAgent {
     agent: AgentClient,
     pub(super) hostname: String,
     plane: Plane,
@@ -37,7 +37,7 @@ pub(super) struct Member {
     shared_ports: Vec<(String, PortKey, SocketAddr)>,
 }
 
-impl Member {
+impl LocalMemberAgent {
     /// Returns `None` if no agent runs on this host.
     pub(super) async fn find() -> Result<Option<Self>, Error> {
         let agent = AgentClient::from_connection(&Connection::default())?;

@@ -41,7 +41,8 @@ use tokio_util::sync::CancellationToken;
 use traffic::{HostTraffic, Recorder};
 
 use self::{
-    local_api::LocalApi, member::Member, program::ShutdownSignals, settings::GuestSettings,
+    local_api::LocalApi, member::LocalMemberAgent, program::ShutdownSignals,
+    settings::GuestSettings,
 };
 use crate::terminal::{Output, output::print_message};
 
@@ -67,7 +68,7 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         .map_err(|error| Error::msg(format!("cannot install signal handlers: {error}")))?;
     let member = match GuestSettings::is_guest_join_line_set() {
         true => None,
-        false => Member::find().await?,
+        false => LocalMemberAgent::find().await?,
     };
     raise_descriptor_limit();
     let (forwards, proxy_shutdown) = (options.forwards.clone(), CancellationToken::new());
@@ -100,14 +101,14 @@ enum SessionEnd {
 }
 
 /// A run of `sidecar connect` whose proxy has started.
-struct Session {
+struct ConnectSession {
     /// The future that keeps the local ports up to date. It completes only on failure.
     following: Pin<Box<dyn Future<Output = Error> + Send>>,
     status_reader: StatusReader,
-    role: Role,
+    role: SessionRole,
 }
 
-enum Role {
+enum SessionRole {
     /// Runs as a guest of the cluster. The settings are kept because they hold the lock on the
     /// directory for stand-in sockets.
     Guest(Box<(LocalApi, GuestSettings)>),
@@ -117,11 +118,11 @@ enum Role {
 
 async fn connect(
     options: &Options,
-    session: Session,
+    session: ConnectSession,
     stops: &mut ShutdownSignals,
     output: &mut Output,
 ) -> Result<SessionEnd, Error> {
-    let Session {
+    let ConnectSession {
         mut following,
         mut status_reader,
         role,
@@ -144,13 +145,13 @@ async fn connect(
     let mut errors = Output::stderr();
     let output = if has_program { &mut errors } else { output };
     let (heading, _held) = match role {
-        Role::Guest(guest) => {
+        SessionRole::Guest(guest) => {
             let (local_api, settings) = *guest;
             let heading = report::guest_heading(&local_api.name(), &first);
             local_api.start(settings.config.http_bind).await;
             (heading, settings.stand_ins)
         }
-        Role::Member(name) => (report::member_heading(&name, &first), None),
+        SessionRole::Member(name) => (report::member_heading(&name, &first), None),
     };
     logging::flush();
     output.lines(&[heading])?;
@@ -170,7 +171,7 @@ async fn connect(
 
 /// Creates the proxy for the local ports, and the runner that feeds it routes.
 fn local_proxy(
-    mut options: builtin::Options,
+    mut options: builtin::BuiltinOptions,
     outputs: &GuestOutputs,
     shutdown: CancellationToken,
 ) -> (BuiltinPlane, PlaneRunner) {
@@ -190,15 +191,15 @@ fn local_proxy(
 
 /// Starts the proxy. Returns the session, and the task of its proxy.
 fn start_on_member(
-    member: Member,
+    member: LocalMemberAgent,
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
-) -> (Session, JoinHandle<()>) {
+) -> (ConnectSession, JoinHandle<()>) {
     let outputs = GuestOutputs::new(RETAINED_CHANGES_MAX);
-    let (plane, planes) = local_proxy(builtin::Options::default(), &outputs, proxy_shutdown);
-    let session = Session {
+    let (plane, planes) = local_proxy(builtin::BuiltinOptions::default(), &outputs, proxy_shutdown);
+    let session = ConnectSession {
         status_reader: outputs.status_reader(plane.status()),
-        role: Role::Member(member.hostname.clone()),
+        role: SessionRole::Member(member.hostname.clone()),
         following: Box::pin(member.keep_ports_updated(forwards, outputs)),
     };
     (session, sys::task::spawn(planes.drive(plane)))
@@ -209,19 +210,19 @@ fn start_guest(
     settings: GuestSettings,
     forwards: Vec<PortForward>,
     proxy_shutdown: CancellationToken,
-) -> Result<(Session, JoinHandle<()>), Error> {
+) -> Result<(ConnectSession, JoinHandle<()>), Error> {
     let outputs = GuestOutputs::new(RETAINED_CHANGES_MAX);
     let stand_in_directory = settings
         .stand_ins
         .as_ref()
         .map(|stand_ins| stand_ins.directory.clone());
-    let plane_options = builtin::Options {
-        limits: builtin::Limits {
+    let plane_options = builtin::BuiltinOptions {
+        limits: builtin::ProxyLimits {
             response_timeout: settings.config.proxy_response_timeout,
-            ..builtin::Limits::default()
+            ..builtin::ProxyLimits::default()
         },
         stand_in_directory: stand_in_directory.clone(),
-        ..builtin::Options::default()
+        ..builtin::BuiltinOptions::default()
     };
     let (plane, planes) = local_proxy(plane_options, &outputs, proxy_shutdown);
     let (paths, plane_rx) = (plane.guest_tunnels(), plane.status());
@@ -253,10 +254,10 @@ fn start_guest(
         traffic,
         calls_rx,
     };
-    let session = Session {
+    let session = ConnectSession {
         following: Box::pin(async { rejection_error(subscriber.run().await) }),
         status_reader,
-        role: Role::Guest(Box::new((local_api, settings))),
+        role: SessionRole::Guest(Box::new((local_api, settings))),
     };
     Ok((session, proxy))
 }
@@ -284,7 +285,7 @@ fn require_ports(ports: &[GuestPort], options: &Options) -> Result<(), Error> {
         .iter()
         .filter(|port| match options.forwards.is_empty() {
             true => has_program && port.state == PortState::Taken && is_foreign(port),
-            false => has_program || port.state.needs_user(),
+            false => has_program || port.state.needs_user_action(),
         });
     match required.find_map(|port| port.problem()) {
         Some(problem) => Err(problem.into()),

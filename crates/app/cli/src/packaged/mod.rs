@@ -19,7 +19,7 @@ use config::{
 use net::api_beacon;
 use problem::{Finding, Problem};
 
-use self::unit::{Unit, UnitState};
+use self::unit::{SystemdUnit, UnitState};
 
 /// The agent's environment file, at the path that the package and its unit use.
 pub(crate) const SETTINGS_FILE: &str = "/etc/default/sidecar";
@@ -31,12 +31,12 @@ pub(crate) enum ServiceRole {
     /// The service is the running agent.
     Running,
     /// No agent is running, and the shell has no settings for one, so the user means the service.
-    Next,
+    NextToStart,
     /// No agent is running, and the shell has settings, so the user is about to start an agent by
     /// hand.
-    Beside,
+    ManualAgentPlanned,
     /// An agent other than the service is running.
-    Other,
+    OtherAgentRunning,
 }
 
 /// The systemd service `sidecar` and its settings.
@@ -57,7 +57,7 @@ impl PackagedService {
     /// that reads no file. `has_answered` says that the command has reached an agent.
     pub(crate) async fn find(flags: &AgentFlags, has_answered: bool) -> Option<Self> {
         Path::new(SETTINGS_FILE).exists().then_some(())?;
-        let unit = Unit::load().await;
+        let unit = SystemdUnit::load().await;
         unit.files.first()?;
         let (agents, is_bare) = (
             api_beacon::published_addresses().len(),
@@ -65,14 +65,15 @@ impl PackagedService {
         );
         let role = match unit.state {
             UnitState::Running if agents <= 1 || is_bare => ServiceRole::Running,
-            _ if has_answered || agents > 0 => ServiceRole::Other,
-            UnitState::Stopped | UnitState::Failing if is_bare => ServiceRole::Next,
-            _ => ServiceRole::Beside,
+            _ if has_answered || agents > 0 => ServiceRole::OtherAgentRunning,
+            UnitState::Stopped | UnitState::Failing if is_bare => ServiceRole::NextToStart,
+            _ => ServiceRole::ManualAgentPlanned,
         };
         let settings = read_service_settings(&unit);
         Some(Self {
             role,
-            replaces_shell: is_bare && matches!(role, ServiceRole::Running | ServiceRole::Next),
+            replaces_shell: is_bare
+                && matches!(role, ServiceRole::Running | ServiceRole::NextToStart),
             is_failing: unit.state == UnitState::Failing,
             restart: restart_warning(&unit, settings.as_ref().ok())
                 .filter(|_| role == ServiceRole::Running),
@@ -106,7 +107,10 @@ impl PackagedService {
                     .run(format!("sudo sidecar {command}")),
             ],
         };
-        if matches!(self.role, ServiceRole::Beside | ServiceRole::Other) {
+        if matches!(
+            self.role,
+            ServiceRole::ManualAgentPlanned | ServiceRole::OtherAgentRunning
+        ) {
             if !self.is_failing {
                 return Vec::from_iter(self.settings_unused_note());
             }
@@ -149,9 +153,9 @@ impl PackagedService {
     /// Returns a note if the settings file does not apply to the agent in question.
     fn settings_unused_note(&self) -> Option<Finding> {
         let whose = match self.role {
-            ServiceRole::Running | ServiceRole::Next => return None,
-            ServiceRole::Beside => "an agent that is started from this shell",
-            ServiceRole::Other => "the running agent",
+            ServiceRole::Running | ServiceRole::NextToStart => return None,
+            ServiceRole::ManualAgentPlanned => "an agent that is started from this shell",
+            ServiceRole::OtherAgentRunning => "the running agent",
         };
         let has_lines = self
             .settings
@@ -162,7 +166,7 @@ impl PackagedService {
     }
 }
 
-fn read_service_settings(unit: &Unit) -> Result<ServiceSettings, Problem> {
+fn read_service_settings(unit: &SystemdUnit) -> Result<ServiceSettings, Problem> {
     let mut settings = ServiceSettings::from_unit(unit.variables.clone());
     for path in &unit.files {
         let mut content = Vec::new();
@@ -181,7 +185,7 @@ fn read_service_settings(unit: &Unit) -> Result<ServiceSettings, Problem> {
 }
 
 /// Returns a warning if the service's files differ from the settings of the running agent.
-fn restart_warning(unit: &Unit, settings: Option<&ServiceSettings>) -> Option<Problem> {
+fn restart_warning(unit: &SystemdUnit, settings: Option<&ServiceSettings>) -> Option<Problem> {
     let modified = unit
         .files
         .iter()

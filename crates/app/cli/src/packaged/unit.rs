@@ -29,7 +29,7 @@ pub(super) enum UnitState {
 }
 
 /// The state of `sidecar.service`. Does not implement `Debug`, as its variables may be secrets.
-pub(super) struct Unit {
+pub(super) struct SystemdUnit {
     pub(super) state: UnitState,
     pub(super) variables: BTreeMap<String, String>,
     /// The unit's environment files, in order.
@@ -38,7 +38,7 @@ pub(super) struct Unit {
     process: Option<u32>,
 }
 
-impl Unit {
+impl SystemdUnit {
     /// Queries systemd. If that fails, as for a user without D-Bus, the packaged unit is assumed.
     pub(super) async fn load() -> Self {
         let link = fs::symlink_metadata(INVOCATION_SYMLINK);
@@ -117,13 +117,14 @@ mod tests {
     fn state_variables_and_files_are_those_of_systemd() {
         let properties = "MainPID=0\nNRestarts=3\nEnvironment=A=1 \"B=two words\"\nEnvironmentFiles=/a (ignore_errors=yes)\n\
             EnvironmentFiles=/b c (ignore_errors=no)\nLoadState=loaded\nActiveState=activating\nSubState=start\n";
-        let unit = Unit::from_properties(properties, None);
+        let unit = SystemdUnit::from_properties(properties, None);
         assert_eq!((unit.state, unit.process), (UnitState::Failing, None));
         assert_eq!(unit.files, ["/a", "/b c"]);
         assert_eq!(unit.variables["B"], "two words");
-        let removed = Unit::from_properties("LoadState=not-found\nActiveState=inactive", None);
+        let removed =
+            SystemdUnit::from_properties("LoadState=not-found\nActiveState=inactive", None);
         assert_eq!(removed.state, UnitState::Absent);
-        let unasked = Unit::from_properties("", Some(SystemTime::UNIX_EPOCH));
+        let unasked = SystemdUnit::from_properties("", Some(SystemTime::UNIX_EPOCH));
         assert_eq!(
             (unasked.state, &*unasked.files[0]),
             (UnitState::Running, SETTINGS_FILE)

@@ -15,7 +15,7 @@ use super::{
     keyboard::{Key, KeyDecoder},
     live,
     output::Output,
-    viewport::{Frame, Viewport},
+    viewport::{ScreenFrame, Viewport},
     wrap::wrap_to_width,
 };
 
@@ -28,7 +28,7 @@ const CLEAR_BELOW: &str = "\u{1b}[J";
 
 /// A user event that the full-screen command has to handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Input {
+pub(crate) enum ScreenEvent {
     Letter(u8),
     /// The user has scrolled, or resized the terminal.
     Redraw,
@@ -81,12 +81,12 @@ impl Screen {
 
     /// Shows the frame for the current width, from the row to which the user has scrolled. Its
     /// lines must be printable.
-    pub(crate) fn draw(&mut self, frame: impl FnOnce(usize) -> Frame) -> Result<(), Error> {
+    pub(crate) fn draw(&mut self, frame: impl FnOnce(usize) -> ScreenFrame) -> Result<(), Error> {
         let mut output = Output::stdout();
         let width = output.width;
         let height = live::lines_max();
-        let Frame { head, rows } = frame(width);
-        let frame = Frame {
+        let ScreenFrame { head, rows } = frame(width);
+        let frame = ScreenFrame {
             head: wrap_lines(&head, width),
             rows: rows.iter().map(|row| wrap_lines(row, width)).collect(),
         };
@@ -100,19 +100,19 @@ impl Screen {
     }
 
     /// Waits for the user. Cancel safe.
-    pub(crate) async fn next_input(&mut self) -> Input {
+    pub(crate) async fn next_input(&mut self) -> ScreenEvent {
         let key = tokio::select! {
             key = self.keys_rx.recv() => key,
-            _ = self.resize.recv() => return Input::Redraw,
+            _ = self.resize.recv() => return ScreenEvent::Redraw,
             _ = self.interrupt.recv() => None,
             _ = self.terminate.recv() => None,
         };
         match key {
-            None => Input::End,
-            Some(Key::Letter(letter)) => Input::Letter(letter),
+            None => ScreenEvent::End,
+            Some(Key::Letter(letter)) => ScreenEvent::Letter(letter),
             Some(Key::Scroll(scroll)) => {
                 self.viewport.scroll(scroll);
-                Input::Redraw
+                ScreenEvent::Redraw
             }
         }
     }

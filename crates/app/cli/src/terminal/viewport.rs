@@ -4,7 +4,7 @@ use super::keyboard::Scroll;
 
 /// Content of a screen, in lines that fit its width.
 #[derive(Debug, Default)]
-pub(crate) struct Frame {
+pub(crate) struct ScreenFrame {
     /// Lines that stay in place.
     pub(crate) head: Vec<String>,
     /// Rows that scroll, each of one or more lines.
@@ -33,8 +33,8 @@ impl Viewport {
     }
 
     /// Returns at most `height` lines. If rows are missing, the last line says so.
-    pub(crate) fn visible_lines(&mut self, frame: Frame, height: usize) -> Vec<String> {
-        let Frame { head, rows } = frame;
+    pub(crate) fn visible_lines(&mut self, frame: ScreenFrame, height: usize) -> Vec<String> {
+        let ScreenFrame { head, rows } = frame;
         if head.len() + rows.iter().map(Vec::len).sum::<usize>() <= height {
             self.first = 0;
             return [head, rows.concat()].concat();
@@ -87,9 +87,9 @@ mod tests {
 
     use super::*;
 
-    fn frame(head: &str, rows: &[&str]) -> Frame {
+    fn frame(head: &str, rows: &[&str]) -> ScreenFrame {
         let lines = |text: &str| text.chars().map(String::from).collect();
-        Frame {
+        ScreenFrame {
             head: lines(head),
             rows: rows.iter().map(|row| lines(row)).collect(),
         }

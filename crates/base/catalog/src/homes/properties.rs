@@ -113,7 +113,7 @@ impl Cluster {
     }
 
     fn decide(&mut self, at: usize, home: usize, reason: HomeReason) {
-        let occasion = DecisionContext {
+        let occasion = HomeDecisionMetadata {
             by: "a",
             reason,
             now: Timestamp::EPOCH.plus(Duration::from_secs(self.clocks[at].into())),

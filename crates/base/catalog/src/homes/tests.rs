@@ -2,8 +2,8 @@ use super::*;
 
 const DB: &str = "shop/db";
 
-fn occasion(reason: HomeReason, members: usize) -> DecisionContext<'static> {
-    DecisionContext {
+fn occasion(reason: HomeReason, members: usize) -> HomeDecisionMetadata<'static> {
+    HomeDecisionMetadata {
         by: "a",
         reason,
         now: Timestamp::EPOCH,

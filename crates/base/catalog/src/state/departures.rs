@@ -119,7 +119,7 @@ mod tests {
         let snapshot = state.snapshot();
         let down = snapshot
             .services_including_departed()
-            .filter(|record| snapshot.is_down(record));
+            .filter(|record| snapshot.is_lost_with_dead_host(record));
         down.map(|record| record.id.as_str()).collect()
     }
 

@@ -8,7 +8,7 @@ use crate::{
     Digest, HOST_TOMBSTONES_MAX, HostRecords, Service, Status, Timestamp,
     claims::ClaimIndex,
     digest::IdentityHash,
-    entry::{HostPresence, RecordEntry, RecordValidity, with_status},
+    entry::{HostMembership, RecordEntry, RecordValidity, with_status},
     recent::RecentChange,
 };
 
@@ -17,9 +17,9 @@ use crate::{
 pub(super) struct HostUpdate<'a> {
     pub(super) host: &'a mut HostRecords,
     /// Membership state of the host when the current records were stored.
-    pub(super) before: HostPresence,
+    pub(super) before: HostMembership,
     /// Current membership state of the host.
-    pub(super) presence: HostPresence,
+    pub(super) presence: HostMembership,
     pub(super) digest: &'a mut Arc<Digest>,
     pub(super) deadlines: &'a mut Deadlines,
     pub(super) claims: &'a mut ClaimIndex,

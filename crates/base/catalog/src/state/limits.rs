@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{CatalogState, Change, Now, host_update::HostUpdate};
 use crate::{
     HOST_INSTANCES_MAX, HostLoad, HostRecords, Service,
-    entry::{HostPresence, RecordEntry},
+    entry::{HostMembership, RecordEntry},
     load::{first_beyond_port_limit, port_limit_rank},
 };
 
@@ -14,17 +14,18 @@ impl CatalogState {
     /// calls it before it publishes a snapshot. Visits only hosts that have reached a limit.
     pub fn enforce_limits(&mut self, now: Now) -> Vec<Change> {
         let mut changes = Vec::new();
-        for name in std::mem::take(&mut self.limited) {
+        for name in std::mem::take(&mut self.hosts_at_limit) {
             let Some(host) = self.view.hosts.get(&name) else {
                 continue;
             };
-            let presence = self.presence(&name);
+            let presence = self.host_membership(&name);
             // A host that is down keeps its port cut-off for when it returns. This host's own
             // records are never dropped.
             let has_surplus =
                 host.load.instances > HOST_INSTANCES_MAX && name != self.view.hostname;
-            if presence == HostPresence::Down || !(has_surplus || host.needs_port_limit_check) {
-                self.limited.extend(host.is_limited().then_some(name));
+            if presence == HostMembership::Down || !(has_surplus || host.needs_port_limit_check) {
+                self.hosts_at_limit
+                    .extend(host.is_at_limit().then_some(name));
                 continue;
             }
             changes.extend(
@@ -41,7 +42,7 @@ impl CatalogState {
 
     /// Hosts that have too many ports, or have reached the instance limit.
     pub fn overloaded_hosts(&self) -> impl Iterator<Item = (&str, HostLoad)> {
-        let hosts = self.limited.iter();
+        let hosts = self.hosts_at_limit.iter();
         let hosts = hosts.filter_map(|name| self.view.hosts.get(name));
         let loads = hosts.map(|host| (&*host.name, host.load));
         loads.filter(|(_, load)| load.is_full() || !load.has_capacity_for(0))
@@ -50,7 +51,7 @@ impl CatalogState {
 
 impl HostRecords {
     /// Whether the host has reached a limit, or still has instances with hidden ports.
-    pub(super) fn is_limited(&self) -> bool {
+    pub(super) fn is_at_limit(&self) -> bool {
         self.load.is_full()
             || !self.load.has_capacity_for(0)
             || self.first_over_port_limit.is_some()

@@ -227,10 +227,10 @@ fn down_state_of_a_host_without_records_expires() {
     assert_eq!(status_of(&state, "a", "1"), Some(Tombstone));
     state.expire(now(6 * 3600 - 1));
     assert!(state.snapshot().hosts.contains_key("a"));
-    assert_eq!(state.presence("a"), HostPresence::Down);
+    assert_eq!(state.host_membership("a"), HostMembership::Down);
     state.expire(now(6 * 3600));
     assert!(!state.snapshot().hosts.contains_key("a"));
-    assert_eq!(state.presence("a"), HostPresence::Unknown);
+    assert_eq!(state.host_membership("a"), HostMembership::Unknown);
 }
 
 #[test]
@@ -365,7 +365,7 @@ fn forget_others_keeps_own_records_and_membership() {
     assert_eq!(Vec::from_iter(left), ["me", "me"]);
     let members = state.snapshot().members.keys().map(|name| &**name);
     assert_eq!(Vec::from_iter(members), ["go", "me", "peer"]);
-    assert_eq!(state.presence("down"), HostPresence::Unknown);
+    assert_eq!(state.host_membership("down"), HostMembership::Unknown);
     // Only the tombstone of this host is left to expire.
     assert_eq!(state.next_expiry(), Some(now(5 + 3 * 3600).monotonic));
 
@@ -380,7 +380,7 @@ fn forget_others_keeps_the_own_down_state() {
     let mut state = CatalogState::new("me", "c");
     state.member_down("me", now(1));
     state.forget_other_hosts("me", now(2));
-    assert_eq!(state.presence("me"), HostPresence::Down);
+    assert_eq!(state.host_membership("me"), HostMembership::Down);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::{
     error::EngineError,
     response::Response,
     transport::RequestBody,
-    types::{Exec, IdOnly},
+    types::{ExecCommand, IdOnly},
 };
 
 /// Maximum size of a response. The response for a new volume repeats its label.
@@ -88,7 +88,7 @@ impl DockerClient {
 
     /// Runs a command in a container, and waits for it to exit. Its output and exit code are
     /// discarded.
-    pub async fn exec(&self, id: &str, exec: &Exec) -> Result<(), EngineError> {
+    pub async fn exec(&self, id: &str, exec: &ExecCommand) -> Result<(), EngineError> {
         let answer = self
             .post(
                 &container_path(id, "/exec"),

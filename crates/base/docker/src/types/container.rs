@@ -381,7 +381,7 @@ impl Container {
     }
 
     /// Returns a copy in which these ports are exposed but not published.
-    pub fn with_unpublished(&self, ports: &[u16]) -> Self {
+    pub fn with_unpublished_ports(&self, ports: &[u16]) -> Self {
         let mut container = self.clone();
         for port in container.ports.iter_mut().flatten() {
             if ports.contains(&port.private()) {
@@ -392,7 +392,7 @@ impl Container {
     }
 
     /// Returns a copy that also exposes those of the given ports that its listing lacks.
-    pub fn with_exposed<'a>(&self, exposed: impl Iterator<Item = &'a PublishedPort>) -> Self {
+    pub fn with_exposed_ports<'a>(&self, exposed: impl Iterator<Item = &'a PublishedPort>) -> Self {
         let mut ports = self.ports().to_vec();
         for port in exposed {
             if !ports

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 /// A command and its settings. Empty settings default to the container's.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Exec {
+pub struct ExecCommand {
     pub command: Vec<String>,
     pub user: String,
     pub directory: String,
@@ -13,7 +13,7 @@ pub struct Exec {
     pub is_privileged: bool,
 }
 
-impl Exec {
+impl ExecCommand {
     pub(crate) fn to_request_body(&self) -> Value {
         json!({
             "Cmd": self.command,

@@ -7,7 +7,7 @@ use std::{
     os::unix::fs::MetadataExt as _,
 };
 
-use super::{Connection, InstancePort};
+use super::{InstancePort, OpenConnection};
 use crate::{
     bind_address,
     port_owner::{PROCESSES_MAX, process_ids, process_name, socket_inodes},
@@ -145,7 +145,9 @@ fn container_of(process: u32) -> Option<String> {
     Some(id[..SHORT_ID_CHARS].to_owned())
 }
 
-pub(super) fn read_connections(filters: &[Option<SocketFilter>]) -> Vec<Option<Vec<Connection>>> {
+pub(super) fn read_connections(
+    filters: &[Option<SocketFilter>],
+) -> Vec<Option<Vec<OpenConnection>>> {
     let of_host = read_sockets("self");
     let of_port = |filter: &Option<SocketFilter>| match (*filter)? {
         filter @ SocketFilter::Container(process) => {
@@ -157,7 +159,7 @@ pub(super) fn read_connections(filters: &[Option<SocketFilter>]) -> Vec<Option<V
 }
 
 impl SocketFilter {
-    fn matching_connections(self, sockets: &[SocketEntry]) -> Vec<Connection> {
+    fn matching_connections(self, sockets: &[SocketEntry]) -> Vec<OpenConnection> {
         let listening = sockets.iter().filter(|socket| socket.state == STATE_LISTEN);
         let ports = BTreeSet::from_iter(listening.map(|socket| socket.local.port()));
         let connections = sockets.iter().filter_map(|socket| {
@@ -181,7 +183,7 @@ impl SocketFilter {
                     (is_served && is_incoming, peer)
                 }
             };
-            is_selected.then_some(Connection {
+            is_selected.then_some(OpenConnection {
                 client: client.ip(),
                 ports: (local.port(), peer.port()),
             })

@@ -46,7 +46,7 @@ pub enum AgentQuery {
 
 /// Reply of the agent, with a text for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reply {
+pub enum AgentReply {
     /// The job may start, or the stand-in may exit.
     Granted(String),
     /// Another host holds the lock, or a client still needs the stand-in.
@@ -78,10 +78,10 @@ impl AgentQuery {
     }
 
     /// Asks the agent whose socket is in this directory.
-    pub async fn send(&self, directory: &Path) -> io::Result<Reply> {
+    pub async fn send(&self, directory: &Path) -> io::Result<AgentReply> {
         let mut agent = stand_in::connect_at(&directory.join(SOCKET_NAME))?;
         agent.write_all(self.to_string().as_bytes()).await?;
-        receive(&mut agent, Reply::parse).await
+        receive(&mut agent, AgentReply::parse).await
     }
 
     /// Reads the request of a new connection, and rejects it unless the peer is root or the agent's
@@ -91,7 +91,7 @@ impl AgentQuery {
         let user = container.peer_cred()?.uid();
         if !is_trusted(user) {
             let reason = format!("user {user} of the host is neither root nor the agent's user");
-            Reply::Failed(reason).send(container).await?;
+            AgentReply::Failed(reason).send(container).await?;
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         Ok(request)
@@ -115,7 +115,7 @@ impl fmt::Display for LockRequest {
     }
 }
 
-impl Reply {
+impl AgentReply {
     fn parse(text: &str) -> Option<Self> {
         let (kind, text) = text.split_once(' ')?;
         match kind {
@@ -131,7 +131,7 @@ impl Reply {
     }
 }
 
-impl fmt::Display for Reply {
+impl fmt::Display for AgentReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Granted(text) => write!(f, "granted {text}"),
@@ -170,8 +170,8 @@ mod tests {
             assert_eq!(AgentQuery::parse(text).unwrap().to_string(), text);
         }
         for text in ["granted a b", "held a b", "failed a b"] {
-            assert_eq!(Reply::parse(text).unwrap().to_string(), text);
+            assert_eq!(AgentReply::parse(text).unwrap().to_string(), text);
         }
-        assert_eq!(Reply::parse("later a b"), None);
+        assert_eq!(AgentReply::parse("later a b"), None);
     }
 }

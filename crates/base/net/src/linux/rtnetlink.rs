@@ -298,7 +298,7 @@ fn create_if_missing(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
 ///
 /// # Errors
 /// If the kernel denies the request.
-pub fn may_change_addresses() -> Result<(), NetlinkError> {
+pub fn check_address_privilege() -> Result<(), NetlinkError> {
     use io::ErrorKind::{PermissionDenied, Unsupported};
     let message = address_header(IpAddr::from([127, 0, 0, 1]), 0, UNUSED_INTERFACE_INDEX);
     match send_change_request(RTM_DELADDR, 0, &message) {

@@ -107,7 +107,7 @@ pub fn close_listener(address: SocketAddr) {
 /// Closes one socket that listens at exactly this address.
 pub fn destroy_listener(address: SocketAddr) -> Result<(), NetlinkError> {
     let (family, identity) = encode_socket_id(address, (Ipv4Addr::UNSPECIFIED, 0).into());
-    destroy(family, &identity)
+    destroy_tcp_socket(family, &identity)
 }
 
 /// Returns the cgroup v2 ID of the local socket whose own address is `from` and whose peer is `to`.
@@ -230,7 +230,7 @@ pub fn query_connection(
 }
 
 /// Closes a TCP socket of any process, in any state.
-pub fn destroy(family: u8, identity: &SocketId) -> Result<(), NetlinkError> {
+pub fn destroy_tcp_socket(family: u8, identity: &SocketId) -> Result<(), NetlinkError> {
     let request = encode_request(family, (TCP_LISTEN.0, 0, u32::MAX), identity);
     exchange(
         NETLINK_SOCK_DIAG,

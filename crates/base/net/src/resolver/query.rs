@@ -90,7 +90,9 @@ pub(super) async fn query(
                 },
                 Ok(Err(error)) => {
                     *failure = format!("{}: {error}", server.ip());
-                    shortage = Some(error).filter(descriptors::is_exhaustion).or(shortage);
+                    shortage = Some(error)
+                        .filter(descriptors::is_resource_exhaustion)
+                        .or(shortage);
                 }
                 Err(_) => is_timeout = true,
             }

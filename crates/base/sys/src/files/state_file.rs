@@ -221,7 +221,7 @@ struct PendingWrites {
     backups: BTreeMap<StateFile, String>,
     reporter: Reporter,
     /// A problem reporter for each file that was written in a newer format.
-    later_files: BTreeMap<StateFile, Reporter>,
+    newer_format_reporters: BTreeMap<StateFile, Reporter>,
 }
 
 /// Hides the contents, which may be secrets.
@@ -379,7 +379,11 @@ impl StateDirectoryInner {
                 "to use it, stop the agent, rename {kept} to {path} and start the newer \
                  version; to continue without it, restart the agent"
             ));
-        pending.later_files.entry(file).or_default().set([problem]);
+        pending
+            .newer_format_reporters
+            .entry(file)
+            .or_default()
+            .set([problem]);
     }
 
     /// Writes all pending files. If there are none, tests whether the directory is writable.
@@ -459,7 +463,10 @@ mod tests {
     fn problems(directory: &StateDirectory) -> Vec<Problem> {
         let shared = directory.0.as_ref().unwrap();
         let pending = lock(&shared.pending);
-        let reporters = pending.later_files.values().chain([&pending.reporter]);
+        let reporters = pending
+            .newer_format_reporters
+            .values()
+            .chain([&pending.reporter]);
         reporters.flat_map(Reporter::problems).collect()
     }
 

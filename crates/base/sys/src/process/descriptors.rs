@@ -18,15 +18,15 @@ pub fn open_files_limit() -> usize {
 
 /// Whether an operation failed because this process or host has no free file descriptor, or no
 /// memory for a socket. Such an error says nothing about the peer.
-pub fn is_exhaustion(error: &io::Error) -> bool {
+pub fn is_resource_exhaustion(error: &io::Error) -> bool {
     let shortages = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
     Errno::from_io_error(error).is_some_and(|error| shortages.contains(&error))
 }
 
-/// Whether [`is_exhaustion`] holds for the error or for one of its sources.
+/// Whether [`is_resource_exhaustion`] holds for the error or for one of its sources.
 pub fn is_caused_by_exhaustion(error: &(dyn Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |&error| error.source());
-    causes.any(|cause| cause.downcast_ref().is_some_and(is_exhaustion))
+    causes.any(|cause| cause.downcast_ref().is_some_and(is_resource_exhaustion))
 }
 
 #[cfg(test)]

@@ -49,9 +49,9 @@ fn corrupted() -> impl Strategy<Value = Vec<u8>> {
 
 fn check(zone: &Zone, bytes: &[u8], rotation: usize) -> Result<(), TestCaseError> {
     for transport in [
-        Transport::Datagram,
-        Transport::RateLimited,
-        Transport::Stream,
+        QueryTransport::Datagram,
+        QueryTransport::RateLimited,
+        QueryTransport::Stream,
     ] {
         let mut out = Vec::new();
         let Some(answered) = answer_query(bytes, transport, zone, rotation, &mut out) else {
@@ -65,12 +65,12 @@ fn check(zone: &Zone, bytes: &[u8], rotation: usize) -> Result<(), TestCaseError
         prop_assert_eq!(read.metadata.message_type, MessageType::Response);
         prop_assert_eq!(read.metadata.truncation, answered.truncated);
         let longest = match (transport, &read.edns) {
-            (Transport::Stream, _) => usize::from(u16::MAX),
+            (QueryTransport::Stream, _) => usize::from(u16::MAX),
             (_, None) => 512,
             (_, Some(_)) => usize::from(UDP_RESPONSE_BYTES_MAX),
         };
         prop_assert!(out.len() <= longest);
-        if transport == Transport::RateLimited {
+        if transport == QueryTransport::RateLimited {
             prop_assert!(out.len() <= bytes.len().max(23 + 255 + 4) && read.answers.is_empty());
         }
     }
@@ -105,7 +105,7 @@ proptest! {
             let name = format!("_{name}").into_bytes();
             let labels: [&[u8]; 4] = [&name, b"_udp", b"service", b"sidecar"];
             let question = question_of(Name::from_labels(labels).unwrap(), SRV);
-            let (answer, _) = ask_by(Transport::Datagram, &zone, &question, 0);
+            let (answer, _) = ask_by(QueryTransport::Datagram, &zone, &question, 0);
             prop_assert_eq!(answer.answers.len(), 1);
         }
     }

@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use super::{
     names::{is_grpc, route_of_cluster},
-    outcomes::Outcomes,
+    outcomes::CallOutcomes,
 };
 use proxy::calls::{CallSample, CounterDeltas, SourceCallCounts, UndetectableErrors, Unit};
 
@@ -84,7 +84,7 @@ impl Stats {
     pub(super) fn take_calls(
         self,
         last: &mut LastStats,
-        outcomes: Option<Outcomes>,
+        outcomes: Option<CallOutcomes>,
         routes: &Routes,
     ) -> CallSample {
         let (mut gauges, mut counters) = (Vec::new(), BTreeMap::new());
@@ -131,7 +131,7 @@ impl Stats {
             }
         }
         let has_outcomes = outcomes.is_some();
-        let Outcomes { by_port, instances } = outcomes.unwrap_or_default();
+        let CallOutcomes { by_port, instances } = outcomes.unwrap_or_default();
         for (port, outcome) in by_port {
             let [plain, grpc] = clusters.entry(port).or_default();
             plain.total += outcome.abandoned;

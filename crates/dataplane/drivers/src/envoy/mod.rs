@@ -68,7 +68,7 @@ pub struct Settings {
     /// Path of the file with per-service Envoy settings (`SIDECAR_ENVOY_SETTINGS_FILE`).
     pub settings_file: Option<PathBuf>,
     /// Whether Envoy is this host's main data plane, so that one must connect.
-    pub is_needed: bool,
+    pub is_main_plane: bool,
 }
 
 /// Serves routes and draining instances to Envoy by xDS. Sends no responses until the agent has
@@ -76,13 +76,13 @@ pub struct Settings {
 #[derive(Debug)]
 pub struct EnvoyPlane {
     server: XdsServer,
-    composer: ResourceBuilder,
+    resource_builder: ResourceBuilder,
     /// Resolves the endpoints' host names if `ENVOY_USE_HOSTNAMES` is set. If a name does not
     /// resolve, its endpoints keep the addresses from the catalog.
     hosts: Option<NameTracker>,
     lookup_reporter: Reporter,
     settings_file: Option<SettingsFile>,
-    is_needed: bool,
+    is_main_plane: bool,
     /// Version of the last routes for which resources were published.
     published: Option<u64>,
     /// Time by which an Envoy should have connected.
@@ -96,13 +96,14 @@ impl EnvoyPlane {
     pub fn new(settings: Settings) -> Self {
         Self {
             server: XdsServer::new((Ipv4Addr::LOCALHOST, settings.port).into(), settings.node),
-            composer: ResourceBuilder::new(settings.bind).with_fallback(settings.is_needed),
+            resource_builder: ResourceBuilder::new(settings.bind)
+                .with_fallback(settings.is_main_plane),
             hosts: settings
                 .hostnames
                 .map(|resolver| NameTracker::new(resolver, DNS_LOOKUP_INTERVAL)),
             lookup_reporter: Reporter::default(),
             settings_file: settings.settings_file.map(SettingsFile::new),
-            is_needed: settings.is_needed,
+            is_main_plane: settings.is_main_plane,
             published: None,
             connect_deadline: Instant::now() + CONNECT_GRACE_PERIOD,
             reporter: Reporter::default(),
@@ -116,13 +117,16 @@ impl EnvoyPlane {
             return false;
         };
         let changed = file.read_if_changed().await;
-        changed.is_some_and(|settings| self.composer.update_service_settings(&Arc::new(settings)))
+        changed.is_some_and(|settings| {
+            self.resource_builder
+                .update_service_settings(&Arc::new(settings))
+        })
     }
 
     /// Returns a problem if no Envoy has connected in time. If Envoy only runs alongside another
     /// data plane, none is expected, and only a failure to listen is reported, as a warning.
     fn connection_problem(&self) -> Option<Problem> {
-        if !self.is_needed {
+        if !self.is_main_plane {
             return self.server.problem.clone().map(Problem::into_warning);
         }
         let (address, is_absent) = (
@@ -139,8 +143,8 @@ impl EnvoyPlane {
 
     fn publish_resources(&mut self, routes: u64) {
         if let Some(hosts) = &mut self.hosts {
-            hosts.set_names(&self.composer.hostnames());
-            self.composer
+            hosts.set_names(&self.resource_builder.hostnames());
+            self.resource_builder
                 .set_hosts(Arc::new(hosts.addresses().collect()));
             let problems = hosts
                 .errors()
@@ -149,7 +153,7 @@ impl EnvoyPlane {
         }
         self.server
             .status
-            .set_resource_counts(|kind| self.composer.count(kind));
+            .set_resource_counts(|kind| self.resource_builder.count(kind));
         self.published = Some(routes);
         self.push_to_server(routes);
     }
@@ -157,9 +161,9 @@ impl EnvoyPlane {
     /// Passes the resources to the xDS server. They are not encoded until the first Envoy connects.
     fn push_to_server(&mut self, routes: u64) {
         if self.server.status.has_streams() {
-            self.composer.start_encoding();
+            self.resource_builder.start_encoding();
         }
-        if let Some(resources) = self.composer.resources() {
+        if let Some(resources) = self.resource_builder.resources() {
             self.server.publish(routes, resources);
         }
     }
@@ -182,13 +186,13 @@ impl Plane for EnvoyPlane {
         // If Envoy is not the main data plane, no ports are reserved for the built-in proxy, so
         // Envoy gets all of them. Endpoints behind tunnels are left out, as Envoy cannot reach
         // them.
-        let routes = &match self.is_needed {
+        let routes = &match self.is_main_plane {
             true => view.routes.clone(),
             false => Arc::new(view.routes.without_tunnels()),
         };
-        self.composer.update_routes(routes, &view.catalog);
+        self.resource_builder.update_routes(routes, &view.catalog);
         if let Some(hosts) = &mut self.hosts {
-            hosts.set_names(&self.composer.hostnames());
+            hosts.set_names(&self.resource_builder.hostnames());
             hosts.wait_for_first_results(FIRST_LOOKUP_TIMEOUT).await;
         }
         self.publish_resources(routes.number);
@@ -213,8 +217,8 @@ impl Plane for EnvoyPlane {
     fn report(&self) -> Report {
         let status = &self.server.status;
         Report {
-            served: self.is_needed.then(|| status.served_routes()),
-            error: self.server.problem.clone().filter(|_| self.is_needed),
+            served: self.is_main_plane.then(|| status.served_routes()),
+            error: self.server.problem.clone().filter(|_| self.is_main_plane),
             detail: PlaneDetail::Envoy(Arc::new(status.current())),
         }
     }

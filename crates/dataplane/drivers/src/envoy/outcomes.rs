@@ -37,7 +37,7 @@ pub(super) type CountsByEndpoint = HashMap<(String, SocketAddr), EndpointCounts>
 
 /// Call results since Envoy's endpoint counters were last read, by port and by instance.
 #[derive(Debug, Default)]
-pub(super) struct Outcomes {
+pub(super) struct CallOutcomes {
     pub(super) by_port: BTreeMap<u16, PortOutcome>,
     pub(super) instances: Vec<InstanceCallCounts>,
 }
@@ -70,8 +70,8 @@ impl LastEndpointCounts {
         &mut self,
         endpoints: CountsByEndpoint,
         routes: &Routes,
-    ) -> Outcomes {
-        let (mut outcomes, mut kept) = (Outcomes::default(), HashMap::new());
+    ) -> CallOutcomes {
+        let (mut outcomes, mut kept) = (CallOutcomes::default(), HashMap::new());
         for (key, now) in endpoints {
             let (earlier, reported) = match &self.counts {
                 // The first reading only sets the baseline, as its counts may be arbitrarily old.

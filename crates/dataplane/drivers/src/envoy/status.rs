@@ -27,13 +27,13 @@ const REJECTED_RESOURCES_MAX: usize = 1024;
 /// Status that all streams update.
 #[derive(Debug, Default)]
 pub(super) struct SharedStatus {
-    content: Mutex<StatusState>,
+    content: Mutex<XdsServerState>,
     /// Notified when the served routes may have changed.
     pub(super) progress: Notify,
 }
 
 #[derive(Debug, Default)]
-struct StatusState {
+struct XdsServerState {
     status: EnvoyStatus,
     /// Versions of the newest routes, and of the resources built from them.
     newest: Option<(u64, u64)>,
@@ -53,7 +53,7 @@ struct StreamState {
 }
 
 impl SharedStatus {
-    fn lock(&self) -> MutexGuard<'_, StatusState> {
+    fn lock(&self) -> MutexGuard<'_, XdsServerState> {
         sys::lock(&self.content)
     }
 

@@ -28,7 +28,7 @@ use std::{
 
 use xxhash_rust::xxh3::Xxh3;
 
-use self::type_state::{ClientState, ResourceChange, TypeState};
+use self::type_state::{ClientResourceState, ResourceChange, ResourceTypeState};
 use super::{
     encode::ListenerEncoding,
     names::{grpc_cluster_of, listener_of, port_of},
@@ -110,7 +110,7 @@ pub struct Subscription {
     /// The resources to serve; `None` until the agent has computed its first routes. No responses
     /// are sent before that.
     resources: Option<Arc<Resources>>,
-    kinds: [TypeState; 3],
+    kinds: [ResourceTypeState; 3],
     nonces: u64,
     /// Time of the last [`Self::poll`].
     polled: Option<Instant>,
@@ -132,7 +132,7 @@ impl Subscription {
         Self {
             protocol,
             resources: None,
-            kinds: ResourceType::ALL.map(TypeState::new),
+            kinds: ResourceType::ALL.map(ResourceTypeState::new),
             nonces: 0,
             polled: None,
         }
@@ -140,7 +140,8 @@ impl Subscription {
 
     /// Whether the client has ACKed or NACKed all responses, and no changes are left to send.
     pub fn is_settled(&self) -> bool {
-        let is_settled = |state: &TypeState| state.pending.is_none() && state.dirty.is_empty();
+        let is_settled =
+            |state: &ResourceTypeState| state.pending.is_none() && state.dirty.is_empty();
         self.kinds.iter().all(is_settled)
     }
 
@@ -161,7 +162,7 @@ impl Subscription {
 
     /// Returns the resources that the client rejects.
     pub fn rejections(&self) -> impl Iterator<Item = Rejection> {
-        self.kinds.iter().flat_map(TypeState::rejections)
+        self.kinds.iter().flat_map(ResourceTypeState::rejections)
     }
 
     /// Replaces the resources.
@@ -224,7 +225,7 @@ impl Subscription {
     pub fn deadline(&self) -> Option<Instant> {
         let kinds = self.kinds.iter();
         // Skip deadlines that had passed at the last poll: those names now wait for an event.
-        let deadlines = kinds.flat_map(TypeState::deadlines);
+        let deadlines = kinds.flat_map(ResourceTypeState::deadlines);
         deadlines.filter(|due| Some(*due) > self.polled).min()
     }
 
@@ -277,7 +278,10 @@ impl Subscription {
             }
             // On a new stream, the client may not have reported the versions of its endpoints yet.
             if !endpoints.is_subscribed
-                && matches!(clusters.client.get(name), Some(ClientState::Version(_)))
+                && matches!(
+                    clusters.client.get(name),
+                    Some(ClientResourceState::Version(_))
+                )
             {
                 endpoints.uncertain.insert(name.clone());
             }
@@ -322,7 +326,7 @@ impl Subscription {
         for name in candidates {
             let client = state.client.get(name);
             let is_held = |former: &&Arc<Resource>| {
-                client.and_then(ClientState::version) == Some(&former.version)
+                client.and_then(ClientResourceState::version) == Some(&former.version)
             };
             let target = resources
                 .get(kind, name)
@@ -337,7 +341,7 @@ impl Subscription {
             match target {
                 Some(resource) => {
                     let is_current =
-                        client.and_then(ClientState::version) == Some(&resource.version);
+                        client.and_then(ClientResourceState::version) == Some(&resource.version);
                     if (is_current && !state.uncertain.contains(name)) || state.rejects(resource) {
                         settled.push(name.clone());
                         continue;
@@ -461,8 +465,10 @@ impl Subscription {
             Protocol::Sotw => {
                 let states = state.client.iter();
                 let applied = states.filter_map(|(name, client)| match client {
-                    ClientState::Resource(resource) => Some((name.clone(), resource.clone())),
-                    ClientState::Version(_) | ClientState::Nothing => None,
+                    ClientResourceState::Resource(resource) => {
+                        Some((name.clone(), resource.clone()))
+                    }
+                    ClientResourceState::Version(_) | ClientResourceState::Nothing => None,
                 });
                 let mut all: BTreeMap<Arc<str>, Arc<Resource>> = applied.collect();
                 for (name, resource) in &changes {
@@ -516,7 +522,7 @@ fn legacy_v0_3_version(kind: ResourceType, resources: &Resources) -> String {
 /// Returns the encoding for listeners that the client is not known to have. A state-of-the-world
 /// client whose first reported version is a hash without suffix was configured by sidecar 0.6.0 or
 /// earlier, and gets a legacy encoding.
-fn default_encoding(state: &TypeState) -> ListenerEncoding {
+fn default_encoding(state: &ResourceTypeState) -> ListenerEncoding {
     match state.first_version.len() {
         HASH_DIGITS => ListenerEncoding::V0_4,
         _ => ListenerEncoding::Current,

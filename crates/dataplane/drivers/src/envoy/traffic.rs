@@ -109,7 +109,7 @@ impl Counters for AdminClient {
         traffic: &'a mut Traffic,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async {
-            match self.read().await {
+            match self.read_clusters_and_times().await {
                 Ok((clusters, times)) => clusters.add_to_traffic(&times, routes, traffic),
                 Err(trouble) => traffic.error = Some(trouble),
             }
@@ -146,7 +146,7 @@ impl AdminClient {
         }
     }
 
-    async fn read(&self) -> Result<(Clusters, HashMap<String, f64>), String> {
+    async fn read_clusters_and_times(&self) -> Result<(Clusters, HashMap<String, f64>), String> {
         let path = "/stats/prometheus?usedonly&filter=%5C.upstream_rq_time%24";
         let (clusters, (_, times)) =
             tokio::try_join!(self.read_clusters(), self.get(path, RESPONSE_TIMEOUT))?;

@@ -160,7 +160,7 @@ impl Default for CallTracker {
 }
 
 impl CallTracker {
-    pub(super) fn has_reader(&self) -> bool {
+    pub(super) fn has_been_read(&self) -> bool {
         self.process.is_some()
     }
 

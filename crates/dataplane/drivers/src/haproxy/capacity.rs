@@ -20,7 +20,7 @@ const GROUP_THREADS_MAX: u64 = 16;
 
 /// Connection and thread limits that fit within HAProxy's file descriptor limit.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Capacity {
+pub(super) struct ConnectionCapacity {
     /// Maximum number of concurrent connections, or [`MAXCONN_AUTOMATIC`].
     pub(super) connections: u64,
     /// Number of threads; `None` lets HAProxy choose.
@@ -61,7 +61,7 @@ impl ProcessLimits {
     /// port once per thread group, and only HAProxy knows its threads and groups: they depend on
     /// its version and on the operator's settings. So `maxconn` is set only if it fits in the worst
     /// case.
-    pub(super) fn capacity(self, ports: u64, connections: u64) -> Capacity {
+    pub(super) fn capacity(self, ports: u64, connections: u64) -> ConnectionCapacity {
         let needed = |threads: u64| {
             ports * threads.min(THREAD_GROUPS_MAX) + DESCRIPTORS_PER_THREAD * threads
         };
@@ -69,7 +69,7 @@ impl ProcessLimits {
             DESCRIPTORS_RESERVED + needed(THREADS_MAX) + 2 * connections <= self.descriptors;
         // Reserve at least half of the descriptors for connections.
         let needs_one_group = needed(self.processors) > self.descriptors / 2;
-        Capacity {
+        ConnectionCapacity {
             connections: if always_fits {
                 connections
             } else {

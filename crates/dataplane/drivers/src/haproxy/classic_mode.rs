@@ -22,14 +22,14 @@ use tracing::{debug, info};
 
 use super::{
     HaproxyConfig,
-    capacity::{Capacity, ProcessLimits},
+    capacity::{ConnectionCapacity, ProcessLimits},
     config_file::ConfigFile,
     error::HaproxyError,
     instances::{OmissionReason, TemplateCatalog},
     process::HaproxyProcess,
     reconciliation::{HaproxyContext, ReconcileScope},
+    servable_routes,
     template::{self, TemplateSettings},
-    without_self_loops,
 };
 
 /// The built-in template's `maxconn`, and the number of ports that it opens for statistics.
@@ -80,7 +80,7 @@ impl ClassicMode {
         }
         // Give recovering instances their final weight at once: reloading HAProxy for each step of
         // the gradual ramp-up would cost more than it helps.
-        let routes = without_self_loops(&view.routes.with_final_weights(), haproxy.bind);
+        let routes = servable_routes(&view.routes.with_final_weights(), haproxy.bind);
         let catalog = TemplateCatalog::new(&view.catalog, &routes);
         self.report_omissions(&catalog);
         self.render_and_reload(haproxy, &catalog, &routes).await?;
@@ -221,9 +221,9 @@ async fn install_and_reload(
 
 /// Returns the connection and thread limits. They are computed only if this agent starts HAProxy;
 /// with a custom reload command the process limits are unknown.
-fn compute_capacity(config: &HaproxyConfig, catalog: &TemplateCatalog) -> Capacity {
+fn compute_capacity(config: &HaproxyConfig, catalog: &TemplateCatalog) -> ConnectionCapacity {
     if config.reload_command.is_some() {
-        return Capacity {
+        return ConnectionCapacity {
             connections: CONNECTIONS_MAX,
             threads: None,
         };

@@ -41,7 +41,7 @@ const SHOW_SERVER_STATS: &str = "show stat -1 4 -1";
 pub(super) struct HaproxyCounters {
     socket: PathBuf,
     has_pools: bool,
-    ledger: Mutex<CallTracker>,
+    call_tracker: Mutex<CallTracker>,
     sums: Mutex<ResponseTimeSums>,
 }
 
@@ -63,7 +63,7 @@ impl Counters for HaproxyCounters {
         reading: CounterReadContext<'a>,
     ) -> BoxFuture<'a, Result<CallSample, String>> {
         Box::pin(async move {
-            let ledger = &mut *self.ledger.lock().await;
+            let ledger = &mut *self.call_tracker.lock().await;
             match timeout(READ_TIMEOUT, self.read_calls(ledger, reading.routes)).await {
                 Ok(Ok(())) => Ok(ledger.take()),
                 Ok(Err(error)) if error.is_not_listening() && !self.has_pools => Err(format!(
@@ -89,8 +89,8 @@ impl HaproxyCounters {
     /// Saves the call counts of a process that is about to be replaced, if anyone reads them.
     pub(super) async fn save_before_reload(&self, routes: &Routes) {
         let collecting = async {
-            let ledger = &mut *self.ledger.lock().await;
-            if ledger.has_reader() {
+            let ledger = &mut *self.call_tracker.lock().await;
+            if ledger.has_been_read() {
                 // Ignore the error: if it persists, the next regular reading reports it.
                 let _ = self.read_calls(ledger, routes).await;
             }

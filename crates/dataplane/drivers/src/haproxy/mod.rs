@@ -57,7 +57,7 @@ use routes::{Endpoint, Routes};
 /// whose address is HAProxy's own listener (the bind address and ServicePort). HAProxy would
 /// connect to itself until it ran out of connections. A route that is left without instances is
 /// removed.
-fn without_self_loops(routes: &Routes, bind: IpAddr) -> Routes {
+fn servable_routes(routes: &Routes, bind: IpAddr) -> Routes {
     let mut usable = routes.clone();
     for (port, route) in &routes.by_port {
         let is_other =
@@ -116,15 +116,15 @@ mod tests {
         ]);
         let left = routes(&[(80, &["10.0.0.1:80"]), (82, &["192.168.168.168:80"])]);
         let bind = "192.168.168.168".parse().expect("an address");
-        assert_eq!(without_self_loops(&own, bind), left);
-        assert_eq!(without_self_loops(&left, bind), left);
+        assert_eq!(servable_routes(&own, bind), left);
+        assert_eq!(servable_routes(&left, bind), left);
         // Once the self-referencing endpoint is removed, the reserve takes over.
         let mut own = routes(&[(80, &["192.168.168.168:80", "10.0.0.1:80"])]);
         let mut route = (*own.by_port[&80]).clone();
         route.reserve = route.endpoints.split_off(1);
         own.by_port.insert(80, route.into());
         assert_eq!(
-            without_self_loops(&own, bind),
+            servable_routes(&own, bind),
             routes(&[(80, &["10.0.0.1:80"])])
         );
     }

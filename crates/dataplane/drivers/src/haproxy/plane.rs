@@ -34,7 +34,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub struct HaproxyPlane {
     haproxy: HaproxyContext,
-    mode: Mode,
+    mode: ModeDriver,
     view: Option<Arc<View>>,
     syslog_due: Instant,
     _missing_capability: Reporter,
@@ -42,7 +42,7 @@ pub struct HaproxyPlane {
 }
 
 #[derive(Debug)]
-enum Mode {
+enum ModeDriver {
     Classic(Box<ClassicMode>),
     Runtime(Box<RuntimeMode>),
 }
@@ -64,7 +64,7 @@ impl HaproxyPlane {
             process.orphans.clone().run(planes.shutdown.clone()),
         );
         let (name, mode) = match config.mode {
-            HaproxyMode::Classic => ("classic", Mode::Classic(Box::default())),
+            HaproxyMode::Classic => ("classic", ModeDriver::Classic(Box::default())),
             HaproxyMode::Runtime => {
                 let mode = RuntimeMode::new(config, bind, reserved);
                 sys::task::spawn_in(
@@ -73,7 +73,7 @@ impl HaproxyPlane {
                         .clone()
                         .release_to_containers(bind, planes.views_rx.clone()),
                 );
-                ("runtime", Mode::Runtime(Box::new(mode)))
+                ("runtime", ModeDriver::Runtime(Box::new(mode)))
             }
         };
         let status = HaproxyStatus {
@@ -111,8 +111,8 @@ impl HaproxyPlane {
             }
         }
         let outcome = match &mut self.mode {
-            Mode::Classic(mode) => mode.reconcile(haproxy, view, scope).await,
-            Mode::Runtime(mode) => mode.reconcile(haproxy, view, scope).await,
+            ModeDriver::Classic(mode) => mode.reconcile(haproxy, view, scope).await,
+            ModeDriver::Runtime(mode) => mode.reconcile(haproxy, view, scope).await,
         };
         let status = &mut haproxy.status;
         status.state = match &outcome {
@@ -136,8 +136,8 @@ impl Plane for HaproxyPlane {
         let is_same = |old: Arc<View>| match self.mode {
             _ if !Arc::ptr_eq(&old.routes, &view.routes) => false,
             // Templates also use the catalog records, so any change to those counts.
-            Mode::Classic(_) => old.catalog.changes == view.catalog.changes,
-            Mode::Runtime(_) => {
+            ModeDriver::Classic(_) => old.catalog.changes == view.catalog.changes,
+            ModeDriver::Runtime(_) => {
                 ports_needed_by_containers(&old) == ports_needed_by_containers(view)
             }
         };
@@ -159,11 +159,11 @@ impl Plane for HaproxyPlane {
         let is_last_chance =
             leaving && std::process::id() == 1 && process.config.reload_command.is_none();
         match self.mode {
-            Mode::Runtime(mut mode) => mode.end(process, leaving),
-            Mode::Classic(_) if is_last_chance => {
+            ModeDriver::Runtime(mut mode) => mode.shut_down(process, leaving),
+            ModeDriver::Classic(_) if is_last_chance => {
                 process.pids().into_iter().for_each(signals::soft_stop);
             }
-            Mode::Classic(_) => {}
+            ModeDriver::Classic(_) => {}
         }
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         while is_last_chance && !process.pids().is_empty() && Instant::now() < deadline {
@@ -185,7 +185,7 @@ impl Plane for HaproxyPlane {
 
     fn schedule(&self) -> CheckSchedule {
         let mut schedule = CheckSchedule::default();
-        if let Mode::Classic(_) = self.mode {
+        if let ModeDriver::Classic(_) = self.mode {
             schedule.retries = Backoff::new(schedule.interval, RETRY_BACKOFF_MAX);
             // In classic mode HAProxy keeps running without an agent, so do not remove this host's
             // instances when the agent leaves.

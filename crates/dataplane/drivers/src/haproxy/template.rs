@@ -15,7 +15,7 @@ use catalog::Timestamp;
 use gotemplate::{Functions, Parameter, Record, Template, Value};
 use problem::shell_quote;
 
-use super::{capacity::Capacity, instances::TemplateCatalog};
+use super::{capacity::ConnectionCapacity, instances::TemplateCatalog};
 use catalog::template_context::{GO_TYPE_NAME, TemplateInstance, timestamp_to_value};
 
 /// Default template.
@@ -35,7 +35,7 @@ pub(super) struct TemplateSettings<'a> {
     /// Result of the template function `statsSocket`.
     pub(super) stats_socket: &'a Path,
     /// Results of the template functions `maxConnections` and `maxThreads`.
-    pub(super) capacity: Capacity,
+    pub(super) capacity: ConnectionCapacity,
     /// Result of the template function `hasKeepAliveTimes`.
     pub(super) has_keepalive_times: bool,
     /// Result of the template function `hasSyslog`.

@@ -34,7 +34,7 @@ use routes::{PortKey, Route, Routes, View};
 pub(super) struct Balancer {
     settings: Settings,
     pub(super) attachment: BpfAttachment,
-    pub(super) tables: BpfMaps,
+    pub(super) maps: BpfMaps,
     pub(super) calls: Arc<CallCounters>,
     pub(super) removed_endpoints: RemovedEndpoints,
     masquerade: Masquerade,
@@ -84,7 +84,7 @@ impl Balancer {
             pending: tables.endpoints().map(|(port, _)| port).collect(),
             settings,
             attachment,
-            tables,
+            maps: tables,
             removed_endpoints,
             local_addresses: own_addresses().unwrap_or_default(),
             routes: Arc::default(),
@@ -117,12 +117,12 @@ impl Balancer {
         if !self.pending.is_empty() {
             self.update_masquerade();
         }
-        let (mut changes, mut outcome) = (0, self.tables.remove_expired_slots(Instant::now()));
+        let (mut changes, mut outcome) = (0, self.maps.remove_expired_slots(Instant::now()));
         for port in std::mem::take(&mut self.pending) {
             let service = self.services.get(&port);
             let order = service.map_or(&[][..], |service| &service.schedule.order);
             let is_host_only = service.is_some_and(|service| service.is_host_only);
-            match self.tables.set_service(port, order, is_host_only) {
+            match self.maps.set_service(port, order, is_host_only) {
                 Ok(changed) => changes += u64::from(changed),
                 Err(error) => {
                     self.pending.insert(port);
@@ -161,7 +161,7 @@ impl Balancer {
             let endpoints = weights.map(|(&address, &turns)| KernelEndpoint {
                 address,
                 turns,
-                connections: self.tables.connection_count(*port, address),
+                connections: self.maps.connection_count(*port, address),
                 packets: None,
                 bytes: None,
             });

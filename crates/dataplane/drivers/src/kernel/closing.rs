@@ -67,7 +67,7 @@ pub(super) fn close_connections(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapD
         })?;
         for (family, identity) in to_close {
             // Ignore errors: the socket may already be closed.
-            closed += usize::from(sock_diag::destroy(family, &identity).is_ok());
+            closed += usize::from(sock_diag::destroy_tcp_socket(family, &identity).is_ok());
         }
         Ok(())
     });

@@ -130,7 +130,7 @@ impl KernelPlane {
             status.failures += 1;
             (status.state, status.last_error) = (KernelState::Failed, Some(problem.cause.clone()));
         }
-        status.services = balancer.tables.len();
+        status.services = balancer.maps.len();
         status.left_to_builtin = Arc::new(balancer.ineligible_ports());
 
         let lost = self.host_probe.try_join_next().and_then(Result::ok);

@@ -90,7 +90,7 @@ fn write_rules(ruleset: &Ruleset, batch: &mut Batch) {
                     2,
                     2,
                 )
-                .is_in_set(ENDPOINT_SET_NAME)
+                .match_in_set(ENDPOINT_SET_NAME)
                 .masquerade();
         });
     }

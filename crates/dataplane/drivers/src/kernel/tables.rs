@@ -105,7 +105,7 @@ pub(super) fn open<K: Pod, V: Pod>(path: PathBuf) -> Result<HashMap<MapData, K, 
 #[derive(Debug)]
 pub(super) struct BpfMaps {
     services: Box<dyn BpfMap<ServiceKey, ServiceValue>>,
-    turns: Box<dyn BpfMap<SlotKey, EndpointKey>>,
+    slots: Box<dyn BpfMap<SlotKey, EndpointKey>>,
     endpoints: Box<dyn BpfMap<EndpointKey, u64>>,
     written: BTreeMap<PortKey, WrittenService>,
     /// The highest generation number given to a service's round-robin slots so far.
@@ -128,7 +128,7 @@ impl BpfMaps {
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
         let mut tables = Self {
             services: Box::new(open(directory.join(SERVICES_MAP))?),
-            turns: Box::new(open(directory.join(SLOTS_MAP))?),
+            slots: Box::new(open(directory.join(SLOTS_MAP))?),
             endpoints: Box::new(open(directory.join(ENDPOINTS_MAP))?),
             written: BTreeMap::new(),
             generation: 0,
@@ -143,7 +143,7 @@ impl BpfMaps {
         for key in self.services.keys()? {
             let (generation, count, is_host_only) = decode_service(&self.services.get(&key)?);
             let turns = (0..count).map_while(|number| {
-                let endpoint = self.turns.get(&slot_key(generation, number)).ok()?;
+                let endpoint = self.slots.get(&slot_key(generation, number)).ok()?;
                 Some(decode_endpoint(&endpoint).1)
             });
             let order = turns.collect();
@@ -156,10 +156,10 @@ impl BpfMaps {
             self.generation = self.generation.max(generation);
             current.insert(generation);
         }
-        let keys = self.turns.keys()?;
+        let keys = self.slots.keys()?;
         let is_orphan = |key: &&SlotKey| !current.contains(&slot_generation(key));
         for key in keys.iter().filter(is_orphan) {
-            self.turns.remove(key)?;
+            self.slots.remove(key)?;
         }
         Ok(())
     }
@@ -241,7 +241,7 @@ impl BpfMaps {
         }
         for (number, address) in order.iter().enumerate() {
             let endpoint = endpoint_key(port, *address);
-            self.turns
+            self.slots
                 .insert(slot_key(generation, number), endpoint, BPF_ANY)?;
         }
         let service = encode_service(generation, order.len(), is_host_only);
@@ -284,7 +284,7 @@ impl BpfMaps {
 
     fn remove_slots(&mut self, generation: u64, count: usize) -> Result<(), MapError> {
         for number in 0..count {
-            ignore_missing(self.turns.remove(&slot_key(generation, number)))?;
+            ignore_missing(self.slots.remove(&slot_key(generation, number)))?;
         }
         Ok(())
     }
@@ -447,7 +447,7 @@ pub(super) mod tests {
     fn service_that_does_not_fit_leaves_no_entries() {
         let mut tables = BpfMaps {
             services: Box::new(BoundedMap(BTreeMap::new(), 8)),
-            turns: Box::new(BoundedMap(BTreeMap::new(), 4)),
+            slots: Box::new(BoundedMap(BTreeMap::new(), 4)),
             endpoints: Box::new(BoundedMap(BTreeMap::new(), 8)),
             written: BTreeMap::new(),
             generation: 0,
@@ -462,7 +462,7 @@ pub(super) mod tests {
             assert_eq!(tables.services.keys().unwrap(), [service_key(other)]);
             let endpoints = tables.endpoints.keys().unwrap();
             assert_eq!(endpoints, [1, 2].map(|host| endpoint_key(other, at(host))));
-            assert_eq!(tables.turns.keys().unwrap().len(), 3);
+            assert_eq!(tables.slots.keys().unwrap().len(), 3);
         }
         assert!(!tables.set_service(web, &[], false).unwrap());
         // The previous generation's slot occupies the map until it expires.

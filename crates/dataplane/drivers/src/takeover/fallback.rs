@@ -53,9 +53,9 @@ pub struct FallbackPlane<P> {
     /// The newest routes and catalog state; `None` before the first update.
     view: Option<Arc<View>>,
     /// The TCP routes of the last update before conversion, used to find the ports that changed.
-    followed: PortMap<Route>,
+    last_input_routes: PortMap<Route>,
     /// The TCP routes of the last update, as converted and sent to the built-in proxy.
-    passed: PortMap<Route>,
+    last_sent_routes: PortMap<Route>,
     /// Whether the previous agent's proxy has changed state since the routes were last sent.
     is_outdated: bool,
 }
@@ -75,8 +75,8 @@ impl<P: Plane> FallbackPlane<P> {
             predecessor_rx,
             is_started: false,
             view: None,
-            followed: PortMap::default(),
-            passed: PortMap::default(),
+            last_input_routes: PortMap::default(),
+            last_sent_routes: PortMap::default(),
             is_outdated: false,
         }
     }
@@ -91,10 +91,10 @@ impl<P: Plane> FallbackPlane<P> {
             return None;
         }
         if std::mem::take(&mut self.is_outdated) {
-            self.followed = PortMap::default();
-            self.passed = PortMap::default();
+            self.last_input_routes = PortMap::default();
+            self.last_sent_routes = PortMap::default();
         }
-        for (port, route) in view.routes.by_port.changes_since(&self.followed) {
+        for (port, route) in view.routes.by_port.changes_since(&self.last_input_routes) {
             let own = routes.by_port.get(&port).cloned();
             let other = || {
                 route.map(|route| {
@@ -102,12 +102,12 @@ impl<P: Plane> FallbackPlane<P> {
                 })
             };
             match own.or_else(other) {
-                Some(route) => self.passed.insert(port, route),
-                None => self.passed.remove(&port),
+                Some(route) => self.last_sent_routes.insert(port, route),
+                None => self.last_sent_routes.remove(&port),
             };
         }
-        self.followed = view.routes.by_port.clone();
-        routes.by_port = self.passed.clone();
+        self.last_input_routes = view.routes.by_port.clone();
+        routes.by_port = self.last_sent_routes.clone();
         self.proxy.apply(&View::from_routes(routes)).await
     }
 
@@ -239,7 +239,7 @@ mod tests {
 
     use super::*;
     use proxy::{
-        builtin::{Options, PlaneStatus},
+        builtin::{BuiltinOptions, PlaneStatus},
         plane::{PlaneDetail, ServedRoutes},
     };
 
@@ -326,7 +326,7 @@ mod tests {
 
     #[tokio::test]
     async fn udp_routes_are_served_once_the_proxy_has_opened_their_ports() {
-        let proxy = BuiltinPlane::new(&Options::default(), [127, 0, 0, 243].into(), None);
+        let proxy = BuiltinPlane::new(&BuiltinOptions::default(), [127, 0, 0, 243].into(), None);
         let (status_rx, mut fallback) = (
             proxy.status(),
             FallbackPlane::new(
@@ -359,7 +359,7 @@ mod tests {
     #[tokio::test]
     async fn port_that_answers_503_is_free_when_its_route_goes_to_the_other_proxy() {
         let address = std::net::SocketAddr::from(([127, 0, 0, 244], 25_080));
-        let proxy = BuiltinPlane::new(&Options::default(), address.ip(), None);
+        let proxy = BuiltinPlane::new(&BuiltinOptions::default(), address.ip(), None);
         let predecessor_rx = watch::channel(PreviousProxy::Absent).1;
         let mut fallback = FallbackPlane::new(proxy, BuiltinPorts::Fallback, 0, predecessor_rx);
         let route = |placement| Route {

@@ -12,9 +12,9 @@
 //! The tunnel keys normally come with the routes. A restarted agent learns of key changes before it
 //! has routes, so until then it sends the keys over this socket.
 //!
-//! A message is one byte, a [`Message`], with at most one descriptor. The worker begins with
-//! [`Message::Listener`] if it has one, and then [`Message::NoListener`]. These messages must stay
-//! the same in all versions.
+//! A message is one byte, a [`GossipPortMessage`], with at most one descriptor. The worker begins
+//! with [`GossipPortMessage::Listener`] if it has one, and then [`GossipPortMessage::NoListener`].
+//! These messages must stay the same in all versions.
 
 use std::{
     io::{self, ErrorKind},
@@ -50,7 +50,7 @@ const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Message {
+enum GossipPortMessage {
     /// Carries the gossip port's listener as its descriptor.
     Listener = 0,
     /// From the worker: it has closed its listener. From the agent: the worker has to close it.
@@ -208,14 +208,14 @@ impl GossipPort {
             None
         };
         let loan = match (self.is_shared, self.expects_tunnels) {
-            (false, true) => Some((Message::Listener, Some(listener.as_fd()))),
-            (true, false) => Some((Message::NoListener, None)),
+            (false, true) => Some((GossipPortMessage::Listener, Some(listener.as_fd()))),
+            (true, false) => Some((GossipPortMessage::NoListener, None)),
             _ => None,
         };
         let keys = pipe
             .as_ref()
-            .map(|pipe| (Message::Keys, Some(pipe.as_fd())));
-        let tunnel = tunnel.map(|tunnel| (Message::Tunnel, Some(tunnel.as_fd())));
+            .map(|pipe| (GossipPortMessage::Keys, Some(pipe.as_fd())));
+        let tunnel = tunnel.map(|tunnel| (GossipPortMessage::Tunnel, Some(tunnel.as_fd())));
         // The keys precede the tunnel, whose handshake needs them.
         for (message, descriptor) in loan.into_iter().chain(keys).chain(tunnel) {
             send(worker, message, descriptor).await?;
@@ -245,7 +245,7 @@ async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> 
     let mut listener = None;
     loop {
         let (byte, descriptor) = timeout(WORKER_TIMEOUT, receive(&worker)).await??;
-        if byte == Message::NoListener as u8 {
+        if byte == GossipPortMessage::NoListener as u8 {
             return Ok((worker, listener));
         }
         listener = descriptor.map(Into::into);
@@ -284,20 +284,20 @@ async fn serve_agent(
     set_keys: impl Fn(Vec<TunnelKey>),
 ) -> io::Result<()> {
     if let Some(listener) = listener {
-        send(agent, Message::Listener, Some(listener.as_fd())).await?;
+        send(agent, GossipPortMessage::Listener, Some(listener.as_fd())).await?;
     }
     // Close the worker's copy of the listener, as the agent may want to listen at another address.
     *listener = None;
-    send(agent, Message::NoListener, None).await?;
+    send(agent, GossipPortMessage::NoListener, None).await?;
     loop {
         match receive(agent).await? {
-            (byte, Some(tunnel)) if byte == Message::Tunnel as u8 => {
+            (byte, Some(tunnel)) if byte == GossipPortMessage::Tunnel as u8 => {
                 // While this waits, further tunnels queue in the socket, and then in the agent.
                 if let Ok(tunnel) = TcpStream::from_std(tunnel.into()) {
                     acceptor.accept(tunnel).await;
                 }
             }
-            (byte, Some(pipe)) if byte == Message::Keys as u8 => {
+            (byte, Some(pipe)) if byte == GossipPortMessage::Keys as u8 => {
                 // Read one JSON value instead of reading to EOF: a child of the agent may briefly
                 // hold the write end.
                 let pipe = io::BufReader::new(io::PipeReader::from(pipe));
@@ -306,7 +306,9 @@ async fn serve_agent(
                 )?);
             }
             // `Listener` comes with a descriptor, and `NoListener` without one.
-            (byte, descriptor) if byte <= Message::NoListener as u8 => *listener = descriptor,
+            (byte, descriptor) if byte <= GossipPortMessage::NoListener as u8 => {
+                *listener = descriptor;
+            }
             // Ignore a tunnel whose descriptor was lost because this process has run out of them,
             // and messages from later versions.
             _ => {}
@@ -334,7 +336,7 @@ async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &TunnelAccepto
 
 async fn send(
     to: &UnixStream,
-    message: Message,
+    message: GossipPortMessage,
     descriptor: Option<BorrowedFd<'_>>,
 ) -> io::Result<()> {
     let sending = to.async_io(Interest::WRITABLE, || {

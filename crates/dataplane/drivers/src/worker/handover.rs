@@ -28,7 +28,7 @@ use serde::Deserialize;
 
 use super::messages::{FromWorker, HandoverState, ToWorker, decode_frame_length, encode_frame};
 use net::linux::unix_socket::{DESCRIPTORS_MAX, receive_descriptors, send_descriptors};
-use proxy::builtin::Listeners;
+use proxy::builtin::ListeningSockets;
 use routes::{Endpoint, Route, Routes};
 
 /// Time allowed for a worker of an earlier release to open its sockets. Such a worker closes the
@@ -40,13 +40,13 @@ const LEGACY_STARTUP_TIME: Duration = Duration::from_secs(3);
 pub(super) struct InheritedState {
     pub(super) control: OwnedFd,
     pub(super) state: HandoverState,
-    pub(super) listeners: Listeners,
+    pub(super) listeners: ListeningSockets,
 }
 
 /// A message from the old worker, parsed only for [`FromWorker::HandOver`]. Any other message, such
 /// as a status, may arrive first, and may be from a later version.
 #[derive(Debug, Deserialize)]
-struct Response {
+struct HandoverResponse {
     #[serde(rename = "HandOver")]
     state: Option<HandoverState>,
 }
@@ -63,7 +63,7 @@ pub(super) fn request_state(mut stream: &UnixStream) -> io::Result<InheritedStat
         stream.read_exact(&mut head)?;
         let mut body = vec![0; decode_frame_length(head)?];
         stream.read_exact(&mut body)?;
-        if let Some(state) = serde_json::from_slice::<Response>(&body)?.state {
+        if let Some(state) = serde_json::from_slice::<HandoverResponse>(&body)?.state {
             break state;
         }
     };
@@ -89,7 +89,7 @@ pub(super) fn request_state(mut stream: &UnixStream) -> io::Result<InheritedStat
     let redirected_udp = redirected_udp.zip(sockets.map(Into::into)).collect();
     Ok(InheritedState {
         control,
-        listeners: Listeners {
+        listeners: ListeningSockets {
             tcp,
             udp,
             redirected_udp,
@@ -105,7 +105,7 @@ pub(super) fn request_state(mut stream: &UnixStream) -> io::Result<InheritedStat
 pub(super) fn send_state(
     mut stream: &UnixStream,
     control: BorrowedFd<'_>,
-    listeners: &Listeners,
+    listeners: &ListeningSockets,
     mut state: HandoverState,
 ) -> io::Result<()> {
     stream.set_nonblocking(false)?;
@@ -201,7 +201,7 @@ pub(super) async fn wait_for_previous_exit(stream: &UnixStream) -> io::Result<()
 fn send_sockets(
     stream: &UnixStream,
     control: BorrowedFd<'_>,
-    listeners: &Listeners,
+    listeners: &ListeningSockets,
 ) -> io::Result<()> {
     let sockets: Vec<_> = [control]
         .into_iter()
@@ -228,7 +228,7 @@ mod tests {
 
     /// Simulates the old worker: waits for the request, and then sends the messages and the
     /// sockets.
-    fn hand_over(mut stream: &UnixStream, messages: &[Value], listeners: &Listeners) {
+    fn hand_over(mut stream: &UnixStream, messages: &[Value], listeners: &ListeningSockets) {
         let mut request = [0; 14];
         stream.read_exact(&mut request).unwrap();
         assert_eq!(&request, b"\0\0\0\x0a\"HandOver\"");
@@ -240,7 +240,7 @@ mod tests {
     }
 
     /// Takes over from a proxy that sends these messages and sockets.
-    fn take_over(messages: &[Value], listeners: &Listeners) -> InheritedState {
+    fn take_over(messages: &[Value], listeners: &ListeningSockets) -> InheritedState {
         let (old, new) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| hand_over(&old, messages, listeners));
@@ -251,14 +251,14 @@ mod tests {
     fn listeners(
         tcp_ports: std::ops::Range<u16>,
         udp_ports: impl Iterator<Item = u16>,
-    ) -> Listeners {
+    ) -> ListeningSockets {
         let tcp = tcp_ports.map(|port| (port, TcpListener::bind("127.0.0.1:0").unwrap()));
         let udp = udp_ports.map(|port| (port, UdpSocket::bind("127.0.0.1:0").unwrap()));
         let (tcp, udp) = (tcp.collect(), udp.collect());
-        Listeners {
+        ListeningSockets {
             tcp,
             udp,
-            ..Listeners::default()
+            ..ListeningSockets::default()
         }
     }
 
@@ -285,7 +285,7 @@ mod tests {
 
     #[test]
     fn sockets_in_several_messages_arrive_in_order() {
-        let addresses = |listeners: &Listeners| -> Vec<_> {
+        let addresses = |listeners: &ListeningSockets| -> Vec<_> {
             let tcp = listeners.tcp.values().map(TcpListener::local_addr);
             let udp = listeners.udp.values().map(UdpSocket::local_addr);
             let redirected = listeners.redirected_udp.values().map(UdpSocket::local_addr);

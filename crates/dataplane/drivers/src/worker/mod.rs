@@ -45,7 +45,7 @@ pub use self::{
     logs::LogQueue,
     serve::run,
 };
-use proxy::builtin::Options;
+use proxy::builtin::BuiltinOptions;
 use sys::log::log_format::LogFormat;
 
 /// Binary of this process, even if its file has been replaced meanwhile.
@@ -85,7 +85,7 @@ pub struct Settings {
     pub follows_exclusions: bool,
     /// Options of the built-in proxy.
     #[serde(default)]
-    pub options: Options,
+    pub options: BuiltinOptions,
 }
 
 impl Settings {

@@ -72,7 +72,7 @@ fn messages_keep_every_field_that_released_versions_require() {
         can_steer: true,
         can_detach: true,
         follows_exclusions: true,
-        options: proxy::builtin::Options::default(),
+        options: proxy::builtin::BuiltinOptions::default(),
     };
     let versions = versions();
     assert!(versions.len() >= 2);

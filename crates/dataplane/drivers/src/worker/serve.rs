@@ -39,7 +39,8 @@ use super::{
 use crate::kernel;
 use proxy::{
     builtin::{
-        BuiltinPlane, CallMeterRegistry, ListenerHandover, Listeners, PlaneStatus, TunnelAcceptor,
+        BuiltinPlane, CallMeterRegistry, ListenerHandover, ListeningSockets, PlaneStatus,
+        TunnelAcceptor,
     },
     calls::CallSample,
     plane::PlaneRunner,
@@ -81,7 +82,12 @@ pub fn run(
             Some(previous),
         )
     } else {
-        (stdin, HandoverState::default(), Listeners::default(), None)
+        (
+            stdin,
+            HandoverState::default(),
+            ListeningSockets::default(),
+            None,
+        )
     };
     let logs = LogQueue::default();
     start_logging(settings.level(), settings.log_format, logs.clone());
@@ -131,7 +137,7 @@ struct Worker {
     /// Stops the data plane, which then returns its listeners for a handover, unless the worker is
     /// shutting down.
     end: CancellationToken,
-    listeners_rx: oneshot::Receiver<Listeners>,
+    listeners_rx: oneshot::Receiver<ListeningSockets>,
     /// Cancelled once the next worker serves all ports; see [`ListenerHandover::successor_ready`].
     successor_serving: CancellationToken,
     /// Cancelled once this worker's routes are out of date; see [`ListenerHandover::outdated`].
@@ -160,7 +166,7 @@ impl Worker {
     fn start(
         settings: &Settings,
         state: HandoverState,
-        mut inherited: Listeners,
+        mut inherited: ListeningSockets,
         logs: LogQueue,
     ) -> Self {
         let (views_tx, views_rx) = watch::channel(View::from_routes(state.into_routes()));

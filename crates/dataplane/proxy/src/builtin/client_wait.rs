@@ -6,7 +6,7 @@
 //! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has ended | 1 s, [`ROUTE_UPDATE_WAIT`] |
 //! | after that | the next instance, if one is expected | 60 s, [`INSTANCE_WAIT_MAX`] |
 //! | at any port, if no other endpoint can serve it as well | a host that does not answer | 20 s, [`HOST_WAIT_MAX`] |
-//! | within that time, if the service has a primary | the roles after the host's return | 3 s, see [`super::upstream::silence`] |
+//! | within that time, if the service has a primary | the roles after the host's return | 3 s, see [`super::upstream::reachability`] |
 //!
 //! After each wait, the client tries all endpoints of the current routes again. It thus reaches the
 //! old endpoint if that is back, or else its replacement. The time limit for an unresponsive host
@@ -134,7 +134,9 @@ impl ClientWait {
         if is_local || selected.has_alternative_endpoint() {
             return RetryDecision::GiveUp;
         }
-        let outage_start = upstream.silence.record_outage(upstream.last_contact(), now);
+        let outage_start = upstream
+            .reachability
+            .record_outage(upstream.last_contact(), now);
         let wait_start = *self.host_wait_start.get_or_insert(now);
         // Time since the outage began counts too, so that a persistent fault does not delay every
         // client.

@@ -60,8 +60,8 @@ mod udp;
 mod upstream;
 
 pub use self::{
-    limits::{Limits, Options},
-    listen::port_table::Listeners,
+    limits::{BuiltinOptions, ProxyLimits},
+    listen::port_table::ListeningSockets,
     meter_registry::CallMeterRegistry,
     plane::{BuiltinPlane, ListenerHandover},
     tunnel::GuestTunnels,

@@ -20,8 +20,8 @@ use super::stand_ins::StandIns;
 use super::{
     PlaneStatus,
     access_log::AccessLog,
-    limits::Options,
-    listen::port_table::{Listeners, PortTable},
+    limits::BuiltinOptions,
+    listen::port_table::{ListeningSockets, PortTable},
     meter_registry::CallMeterRegistry,
     proxy_state::ProxyState,
     served_port::ServedPort,
@@ -50,11 +50,11 @@ const IDLE_CLOSE_DELAY: Duration = Duration::from_millis(500);
 pub struct ListenerHandover {
     /// Listening sockets inherited from the previous plane. Those that the first routes do not use
     /// are closed.
-    pub inherited: Listeners,
+    pub inherited: ListeningSockets,
     /// Channel on which the plane passes its sockets to its successor when it stops, unless this
     /// host leaves the cluster. The plane then runs until its last connection closes, however long
     /// that takes.
-    pub successor_tx: oneshot::Sender<Listeners>,
+    pub successor_tx: oneshot::Sender<ListeningSockets>,
     /// Cancelled when the successor has opened its own sockets for the ports that are steered or
     /// redirected.
     pub successor_ready: CancellationToken,
@@ -161,7 +161,11 @@ impl Plane for BuiltinPlane {
 impl BuiltinPlane {
     /// Creates a plane for the address `bind`. With a `handover` the plane has its own process and
     /// may use all of its file descriptors. Otherwise it uses only a share.
-    pub fn new(options: &Options, bind: IpAddr, mut handover: Option<ListenerHandover>) -> Self {
+    pub fn new(
+        options: &BuiltinOptions,
+        bind: IpAddr,
+        mut handover: Option<ListenerHandover>,
+    ) -> Self {
         let share = handover
             .as_ref()
             .map_or(IN_AGENT_DESCRIPTORS_DIVISOR, |_| 1);
@@ -245,7 +249,7 @@ impl BuiltinPlane {
     /// Closes idle connections to endpoints.
     fn close_idle(&self) {
         for port in self.all_ports() {
-            port.pool.close_idle();
+            port.pool.close_idle_h1_connections();
         }
         self.shared.tunnels.close_idle();
     }

@@ -21,7 +21,7 @@ use super::{
     close_on_failure::CloseSignals,
     dial_in_namespace::ContainerNamespaces,
     limits::{
-        Limits, Options,
+        BuiltinOptions, ProxyLimits,
         client_capacity::ClientCapacity,
         ephemeral_ports::EphemeralPortCache,
         udp_sessions::{SessionBudget, SessionSlot},
@@ -40,7 +40,7 @@ pub(super) const DESCRIPTOR_SHORTAGE_BACKOFF: Duration = Duration::from_millis(5
 /// Common state of all listeners and connections.
 #[derive(Debug)]
 pub(super) struct ProxyState {
-    pub(super) limits: Limits,
+    pub(super) limits: ProxyLimits,
     pub(super) client_acl: ClientAcl,
     pub(super) capacity: ClientCapacity,
     pub(super) local_ports: EphemeralPortCache,
@@ -75,7 +75,7 @@ pub(super) struct ProxyState {
 }
 
 impl ProxyState {
-    pub(super) fn new(options: &Options, descriptors: usize) -> Self {
+    pub(super) fn new(options: &BuiltinOptions, descriptors: usize) -> Self {
         let limits = options.limits;
         let open = |path: &PathBuf| {
             AccessLog::open(path)

@@ -43,10 +43,10 @@ async fn succeed<T, E: std::fmt::Debug>(what: &str, step: impl Future<Output = R
 }
 
 /// Limits with a short status interval, so that tests do not wait for counts.
-fn quick() -> Limits {
-    Limits {
+fn quick() -> ProxyLimits {
+    ProxyLimits {
         status_interval: Duration::from_millis(10),
-        ..Limits::default()
+        ..ProxyLimits::default()
     }
 }
 
@@ -92,15 +92,19 @@ struct Rig {
 
 impl Rig {
     /// Starts a plane without routes.
-    fn new(limits: Limits) -> Self {
-        let options = Options {
+    fn new(limits: ProxyLimits) -> Self {
+        let options = BuiltinOptions {
             limits,
-            ..Options::default()
+            ..BuiltinOptions::default()
         };
         Self::at(free_address(), &options, None)
     }
 
-    fn at(address: SocketAddr, options: &Options, handover: Option<ListenerHandover>) -> Self {
+    fn at(
+        address: SocketAddr,
+        options: &BuiltinOptions,
+        handover: Option<ListenerHandover>,
+    ) -> Self {
         let (views_tx, views_rx) = watch::channel(View::from_routes(Routes::default()));
         let plane = BuiltinPlane::new(options, address.ip(), handover);
         let (status_rx, shutdown) = (plane.status(), CancellationToken::new());
@@ -125,7 +129,7 @@ impl Rig {
         self
     }
 
-    async fn tcp(limits: Limits, endpoints: &[SocketAddr]) -> Self {
+    async fn tcp(limits: ProxyLimits, endpoints: &[SocketAddr]) -> Self {
         Self::new(limits).open(ProxyMode::Tcp, endpoints).await
     }
 
@@ -495,7 +499,7 @@ async fn port_in_use_is_reported_and_served_once_it_is_free() {
 async fn missing_address_is_reported() {
     // From a block reserved for documentation: no interface has this address.
     let address = SocketAddr::from(([192, 0, 2, 1], 8080));
-    let mut rig = Rig::at(address, &Options::default(), None);
+    let mut rig = Rig::at(address, &BuiltinOptions::default(), None);
     rig.route(&[address]).await;
     let failed = ListenState::Failed(ListenError::NoSuchAddress { address });
     rig.port(|port| port.listen == failed).await;

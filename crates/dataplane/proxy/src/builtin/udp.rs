@@ -296,7 +296,7 @@ impl UdpRelay {
         if let Some(session) = session
             && session.forward(datagram, self.batch, &self.port)
         {
-            session.is_single.store(false, Relaxed);
+            session.has_sent_one_datagram.store(false, Relaxed);
             return;
         }
         let meters = &self.shared.meters;
@@ -336,7 +336,7 @@ impl UdpRelay {
             is_admitted,
             target: Mutex::new(Some(target)),
             seat: self.shared.admit_udp_session(self.port.address)?,
-            is_single: AtomicBool::new(true),
+            has_sent_one_datagram: AtomicBool::new(true),
         });
         if !session.may_proceed(&self.port, &self.shared) {
             return None;
@@ -379,7 +379,7 @@ struct UdpSession {
     target: Mutex<Option<SessionTarget>>,
     seat: SessionSlot,
     /// Whether the client has sent only one datagram.
-    is_single: AtomicBool,
+    has_sent_one_datagram: AtomicBool,
 }
 
 /// The current endpoint of a session, with the datagrams to resend if it refuses them.
@@ -418,7 +418,7 @@ impl UdpSession {
         else {
             return false;
         };
-        self.seat.touch(Instant::now());
+        self.seat.record_datagram(Instant::now());
         target.association.send(datagram, port);
         let is_next = std::mem::replace(&mut target.batch, batch) != batch;
         if is_next && !target.association.refused.is_cancelled() {
@@ -461,8 +461,8 @@ impl UdpSession {
 struct EndpointAssociation {
     transport: DatagramTransport,
     endpoint: SelectedEndpoint,
-    /// Cancelled when [`Self::send`] fails because of a refusal, which the system reports only
-    /// once.
+    /// Cancelled when [`Self::send_to_instance`] fails because of a refusal, which the system
+    /// reports only once.
     refused: CancellationToken,
 }
 
@@ -489,7 +489,7 @@ impl EndpointAssociation {
             let destination = endpoint.destination();
             let refused = CancellationToken::new();
             let transport = match destination.tunnel {
-                None => connect(destination, shared).map(DatagramTransport::Socket),
+                None => connect_udp_socket(destination, shared).map(DatagramTransport::Socket),
                 Some(tunnel) => Ok(DatagramTransport::Tunnel(
                     tunnel::datagrams::TunnelUdpSession::open(
                         &endpoint.upstream().datagram_stream,
@@ -523,7 +523,7 @@ impl EndpointAssociation {
     fn send(&self, datagram: &[u8], port: &ServedPort) {
         let is_sent = match &self.transport {
             DatagramTransport::Socket(socket) => {
-                match send(socket, self.endpoint.destination(), datagram) {
+                match send_to_instance(socket, self.endpoint.destination(), datagram) {
                     Err(error) if is_endpoint_unreachable(&error) => return self.refused.cancel(),
                     sent => sent.is_ok(),
                 }
@@ -540,7 +540,7 @@ impl EndpointAssociation {
 
 /// Sends a datagram to an instance. Fails as refused if the instance's container is gone, even if
 /// another container has its IP address now.
-pub(super) fn send(
+pub(super) fn send_to_instance(
     socket: &UdpSocket,
     instance: Destination,
     datagram: &[u8],
@@ -565,7 +565,7 @@ pub(super) fn take_error(socket: &UdpSocket) -> io::Result<()> {
 
 /// Reads one reply from an instance and calls `pass` with it. Fails with `WouldBlock` if there is
 /// none.
-pub(super) fn receive(socket: &UdpSocket, pass: impl FnOnce(&[u8])) -> io::Result<()> {
+pub(super) fn receive_reply(socket: &UdpSocket, pass: impl FnOnce(&[u8])) -> io::Result<()> {
     REPLY_BUFFER.with_borrow_mut(|buffer| {
         socket
             .try_recv(buffer)
@@ -580,11 +580,15 @@ pub(super) fn is_endpoint_unreachable(error: &io::Error) -> bool {
 
 /// Returns whether this host has no descriptor or no port for a socket.
 fn is_out_of_sockets(error: &io::Error) -> bool {
-    sys::process::descriptors::is_exhaustion(error) || error.kind() == io::ErrorKind::AddrInUse
+    sys::process::descriptors::is_resource_exhaustion(error)
+        || error.kind() == io::ErrorKind::AddrInUse
 }
 
 /// Opens a socket to an instance.
-pub(super) fn connect(destination: Destination, shared: &ProxyState) -> io::Result<UdpSocket> {
+pub(super) fn connect_udp_socket(
+    destination: Destination,
+    shared: &ProxyState,
+) -> io::Result<UdpSocket> {
     let instance = destination.address;
     let bind =
         |instance: SocketAddr| std::net::UdpSocket::bind(unspecified_source_for(instance.ip()));
@@ -664,7 +668,7 @@ impl ReplyRelay {
                 Ok(()) => {
                     has_reply = true;
                     tried.clear();
-                    port.pool.record_reply(&association.endpoint);
+                    port.pool.clear_ejection(&association.endpoint);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => {
@@ -699,7 +703,7 @@ impl ReplyRelay {
     fn idle_timeout(&self) -> Duration {
         if self.shared.closing.is_cancelled() {
             NEAR_CAPACITY_IDLE_TIMEOUT
-        } else if self.session.is_single.load(Relaxed) || self.guard.port.is_closed() {
+        } else if self.session.has_sent_one_datagram.load(Relaxed) || self.guard.port.is_closed() {
             SINGLE_DATAGRAM_IDLE_TIMEOUT
         } else {
             SESSION_IDLE_TIMEOUT
@@ -710,7 +714,7 @@ impl ReplyRelay {
     /// a datagram. Cancel safe.
     async fn relay_one_reply(&self, association: &EndpointAssociation) -> io::Result<()> {
         let pass = |reply: &[u8]| {
-            self.session.seat.touch(Instant::now());
+            self.session.seat.record_datagram(Instant::now());
             // A reply that cannot be sent is dropped, as anywhere else on a UDP path.
             let socket = self.socket.upgrade();
             if socket.is_some_and(|socket| socket.reply(self.session.client, reply).is_ok()) {
@@ -732,6 +736,6 @@ impl ReplyRelay {
             let _target = lock(&self.session.target);
             take_error(socket).inspect_err(|_| association.refused.cancel())?;
         }
-        receive(socket, pass)
+        receive_reply(socket, pass)
     }
 }

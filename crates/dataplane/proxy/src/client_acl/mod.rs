@@ -35,7 +35,7 @@ pub const PRIVATE_CLIENTS_SETTING: &str = "SIDECAR_PRIVATE_CLIENTS";
 /// Decides which clients the private routes of one proxy accept.
 #[derive(Debug)]
 pub struct ClientAcl {
-    named: Vec<AllowedClient>,
+    allowed_clients: Vec<AllowedClient>,
     topology: Mutex<RouteCache<HostKernel>>,
     /// Rate-limits the warning about failed kernel queries.
     failure: Mutex<RepeatedFailure>,
@@ -45,7 +45,7 @@ impl ClientAcl {
     /// Creates an ACL that admits this host, its containers, and the `named` clients.
     pub fn new(named: &[AllowedClient]) -> Self {
         Self {
-            named: named.to_vec(),
+            allowed_clients: named.to_vec(),
             topology: Mutex::new(RouteCache::new(HostKernel)),
             failure: Mutex::default(),
         }
@@ -57,7 +57,7 @@ impl ClientAcl {
         let now = Instant::now();
         let mut topology = lock(&self.topology);
         topology.clear_if_expired(now);
-        let verdict = rules::is_client_allowed(client, &self.named, host, &mut topology);
+        let verdict = rules::is_client_allowed(client, &self.allowed_clients, host, &mut topology);
         drop(topology);
         verdict.unwrap_or_else(|error| {
             let is_first = lock(&self.failure).record_failure(now);

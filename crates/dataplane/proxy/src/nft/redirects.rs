@@ -41,7 +41,7 @@ use net::linux::nft::{
     managed_table::ManagedTable,
     socket::{NftConnection, NftError},
     table::{
-        self, Elements, PROTOCOL_AND_PORT_TYPE, Ruleset, decode_socket_address,
+        self, PROTOCOL_AND_PORT_TYPE, Ruleset, SetElements, decode_socket_address,
         encode_socket_address, protocol_and_port_key,
     },
 };
@@ -91,7 +91,7 @@ impl Redirects {
         Self {
             bind,
             name,
-            table: ManagedTable::new(Ruleset { table, bind }, PORT_MAP_NAME, add_rules),
+            table: ManagedTable::new(Ruleset { table, bind }, PORT_MAP_NAME, add_redirect_rules),
             guard: SteeringGuard::new(bind, gossip_port),
             targets: Arc::default(),
             is_wanted: false,
@@ -185,7 +185,7 @@ impl Redirects {
         self.sweeps_tx = None;
         self.changes = None;
         self.guard.remove_table();
-        if let Err(error) = self.table.update_if_owned(Some(Elements::new())) {
+        if let Err(error) = self.table.update_if_owned(Some(SetElements::new())) {
             debug!(%error, "cannot end the redirections of ports");
         }
         let targets = std::mem::take(&mut self.targets);
@@ -232,8 +232,8 @@ impl Redirects {
             .filter(|(port, target)| **port != (Protocol::Udp, **target))
     }
 
-    fn port_map_elements(&self) -> Elements {
-        let mut elements = Elements::new();
+    fn port_map_elements(&self) -> SetElements {
+        let mut elements = SetElements::new();
         for (&(protocol, port), &target) in self.table_targets() {
             let protocol = match protocol {
                 Protocol::Tcp => IPPROTO_TCP,
@@ -268,9 +268,9 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
         return false;
     }
     let table = format!("{}_test", table_name(gossip_port));
-    let mut table = ManagedTable::new(Ruleset { table, bind }, PORT_MAP_NAME, add_rules);
+    let mut table = ManagedTable::new(Ruleset { table, bind }, PORT_MAP_NAME, add_redirect_rules);
     let tried = table
-        .update(Some(Elements::new()))
+        .update(Some(SetElements::new()))
         .and_then(|()| table.update(None));
     tried
         .inspect_err(|error| debug!(%error, "cannot redirect packets"))
@@ -346,7 +346,7 @@ fn delete_stale_conntrack_entries(bind: IpAddr, targets: &RedirectTargets) {
 /// empty if the process may not read nftables.
 fn tables_with_chain(chain_type: &str) -> Vec<String> {
     let mut tables = Vec::new();
-    let _ = chains::list(&mut |chain| {
+    let _ = chains::for_each_base_chain(&mut |chain| {
         if chain.chain_type == chain_type {
             tables.push(chain.table.to_owned());
         }
@@ -374,7 +374,7 @@ fn read_targets(table: &str) -> Result<RedirectTargets, NftError> {
     Ok(targets.collect())
 }
 
-fn add_rules(ruleset: &Ruleset, batch: &mut Batch) {
+fn add_redirect_rules(ruleset: &Ruleset, batch: &mut Batch) {
     let comment = owner_comment();
     ruleset.add_set(
         batch,
@@ -388,7 +388,7 @@ fn add_rules(ruleset: &Ruleset, batch: &mut Batch) {
         ruleset.add_rule(batch, chain, &comment, &|rule| {
             ruleset.match_bind_address(IPPROTO_TCP, rule);
             rule.load_payload(NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1)
-                .has_bits(TCP_FLAG_ACK);
+                .match_bits(TCP_FLAG_ACK);
             rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
                 .dnat(ruleset.family(), None);
         });

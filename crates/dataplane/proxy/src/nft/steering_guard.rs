@@ -29,7 +29,7 @@ use net::linux::nft::{
         TCP_FLAGS_OFFSET,
     },
     managed_table::ManagedTable,
-    table::{Elements, PROTOCOL_AND_PORT_TYPE, Ruleset, protocol_and_port_key},
+    table::{PROTOCOL_AND_PORT_TYPE, Ruleset, SetElements, protocol_and_port_key},
 };
 use net::linux::sock_diag::listening_sockets;
 
@@ -58,7 +58,7 @@ impl SteeringGuard {
             table: Some(ManagedTable::new(
                 Ruleset { table, bind },
                 PORT_SET_NAME,
-                add_rules,
+                add_guard_rules,
             )),
             steered: BTreeSet::new(),
             contested: BTreeSet::new(),
@@ -81,7 +81,7 @@ impl SteeringGuard {
             return;
         };
         let element = |port: &u16| (protocol_and_port_key(IPPROTO_TCP, *port), Vec::new());
-        let elements: Elements = self.contested.iter().map(element).collect();
+        let elements: SetElements = self.contested.iter().map(element).collect();
         if let Err(error) = table.update((!elements.is_empty()).then_some(elements)) {
             debug!(%error, "cannot guard the steered ports");
             self.table = None;
@@ -117,14 +117,14 @@ pub(super) fn guard_table_name(gossip_port: u16) -> String {
     format!("{}_guard", table_name(gossip_port))
 }
 
-fn add_rules(ruleset: &Ruleset, batch: &mut Batch) {
+fn add_guard_rules(ruleset: &Ruleset, batch: &mut Batch) {
     ruleset.add_set(batch, PORT_SET_NAME, PROTOCOL_AND_PORT_TYPE, None);
     let comment = owner_comment();
     let match_new_connection = |rule: &mut ExpressionWriter<'_, '_>| {
         ruleset.match_bind_address(IPPROTO_TCP, rule);
         rule.load_payload(NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1)
-            .has_bits(TCP_FLAG_SYN);
-        rule.load_protocol_and_port().is_in_set(PORT_SET_NAME);
+            .match_bits(TCP_FLAG_SYN);
+        rule.load_protocol_and_port().match_in_set(PORT_SET_NAME);
     };
     // A client may reuse the source port of an earlier one. The input rule below would then find
     // that connection's socket in TIME_WAIT and let the SYN pass, and TCP would hand it to the
@@ -141,6 +141,6 @@ fn add_rules(ruleset: &Ruleset, batch: &mut Batch) {
         match_new_connection(rule);
         // This socket lookup also consults the steering program, so it finds a wildcard socket only
         // while no proxy steers.
-        rule.is_for_wildcard_socket().reject_with_reset();
+        rule.match_wildcard_socket().reject_with_reset();
     });
 }

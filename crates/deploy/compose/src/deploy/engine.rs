@@ -22,7 +22,7 @@ use super::{
 use crate::{
     compose_cli::process::{CommandLine, run_without_timeout},
     engine::{self, PlacementStore, forwarder::Forwarder, image, placeholder::Placeholder},
-    errors::{Context as _, command_error},
+    errors::{DockerErrorContext as _, command_error},
     files::{DeployPhase, ProjectDirectory},
     project::{ComposeService, LocalContainer},
 };
@@ -189,7 +189,7 @@ impl Engine for DockerEngine {
     }
 
     async fn ensure_forwarder_image(&self) -> Result<(), Error> {
-        image::ensure_exists_as(&self.docker, image::FORWARDER_IMAGE).await
+        image::ensure_image(&self.docker, image::FORWARDER_IMAGE).await
     }
 
     async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error> {

@@ -323,7 +323,7 @@ async fn stored_record(engine: &DockerEngine) -> Result<ReleaseRecord, Error> {
     let store = PlacementStore::open(&engine.docker, &engine.project).await?;
     Ok(ReleaseRecord::read(
         store.body(),
-        &snapshots::list(&engine.docker, &engine.project).await?,
+        &snapshots::list_snapshots(&engine.docker, &engine.project).await?,
     ))
 }
 

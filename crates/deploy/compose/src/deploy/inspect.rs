@@ -7,7 +7,8 @@ use super::{
     record::ReleaseRecord, release::Release, snapshots,
 };
 use crate::{
-    engine::PlacementStore, errors::Context as _, options::DeployOptions, project::LocalContainer,
+    engine::PlacementStore, errors::DockerErrorContext as _, options::DeployOptions,
+    project::LocalContainer,
 };
 
 pub async fn collect_changes(
@@ -17,7 +18,7 @@ pub async fn collect_changes(
 ) -> Result<Changes, Error> {
     let (docker, containers) = (&engine.docker, release.plan.containers);
     let stored = async {
-        let snapshots = snapshots::list(docker, &engine.project).await?;
+        let snapshots = snapshots::list_snapshots(docker, &engine.project).await?;
         Ok((
             snapshots,
             PlacementStore::open(docker, &engine.project).await?,

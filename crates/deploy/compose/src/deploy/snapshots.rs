@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::{
     engine::{self, project_label},
-    errors::Context as _,
+    errors::DockerErrorContext as _,
     project::{LocalContainer, MountSource},
 };
 
@@ -37,7 +37,10 @@ pub struct Snapshot {
 }
 
 /// Lists the snapshots of a project. They exist only during a replacement, or after one was killed.
-pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Snapshot>, Error> {
+pub(super) async fn list_snapshots(
+    docker: &DockerClient,
+    project: &str,
+) -> Result<Vec<Snapshot>, Error> {
     let what = "cannot list the Docker images";
     let (pattern, label) = (format!("{SNAPSHOT_REPOSITORY}/*"), project_label(project));
     let filters = [Filter::Reference(&pattern), Filter::Label(&label)];

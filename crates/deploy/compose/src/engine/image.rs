@@ -30,15 +30,15 @@ pub(crate) const BINARY_PATH: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
 /// Creates the stand-in image, unless it exists.
-pub async fn ensure_exists(docker: &DockerClient) -> Result<(), Error> {
-    ensure_exists_as(docker, STAND_IN_IMAGE).await
+pub async fn ensure_stand_in_image(docker: &DockerClient) -> Result<(), Error> {
+    ensure_image(docker, STAND_IN_IMAGE).await
 }
 
 /// Creates an image with this name, unless it exists.
 ///
 /// Docker syncs a tag to disk, but not the image's files. So the image is tagged only after the
 /// files are synced.
-pub(crate) async fn ensure_exists_as(docker: &DockerClient, name: &str) -> Result<(), Error> {
+pub(crate) async fn ensure_image(docker: &DockerClient, name: &str) -> Result<(), Error> {
     if docker.image(name).await.is_ok() {
         return Ok(());
     }

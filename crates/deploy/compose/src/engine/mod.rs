@@ -18,7 +18,7 @@ use problem::{Error, Problem};
 pub use self::store::PlacementStore;
 use crate::{
     compose_cli::process::COMMAND_TIMEOUT,
-    errors::Context as _,
+    errors::DockerErrorContext as _,
     project::{ComposeService, LocalContainer, Project},
 };
 

@@ -18,7 +18,7 @@ use serde_json::json;
 use super::list_volumes;
 use crate::{
     compose_cli::process::COMMAND_TIMEOUT,
-    errors::{Context as _, command_error},
+    errors::{DockerErrorContext as _, command_error},
     plan::{Placement, Plan, links::called_stand_in},
     project::{LocalContainer, MountSource, Project, SavedContainer},
 };

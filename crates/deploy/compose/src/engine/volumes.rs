@@ -261,7 +261,7 @@ async fn scan_volumes(
             None => continue,
         };
         if !has_image {
-            image::ensure_exists(docker).await?;
+            image::ensure_stand_in_image(docker).await?;
             has_image = true;
         }
         let made = volume_fill_time(docker, name).await;
@@ -343,7 +343,7 @@ pub async fn has_files_beyond_image(
     target: &str,
 ) -> bool {
     if docker.volume(volume).await.is_err()
-        || image::ensure_exists(docker).await.is_err()
+        || image::ensure_stand_in_image(docker).await.is_err()
         || volume_has_data(docker, volume).await == Ok(false)
     {
         return false;

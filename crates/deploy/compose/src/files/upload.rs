@@ -305,7 +305,7 @@ impl Upload {
             let (verdict, conflict) =
                 case.decide_action(&|id| git::has_object(&self.directory.root, id));
             conflicts.extend(conflict);
-            record_verdict(&mut manifest, &case, &verdict);
+            record_file_action(&mut manifest, &case, &verdict);
             let after = match verdict {
                 FileAction::Put(after) => after,
                 FileAction::Displace(after) => {
@@ -323,7 +323,7 @@ impl Upload {
             if found.is_none() && after.is_some() {
                 conflicts.extend(self.type_conflict(path));
             }
-            conflicts.extend(self.missing_privilege(&case).map(Conflict::from));
+            conflicts.extend(self.missing_privilege_problem(&case).map(Conflict::from));
             let users: Vec<_> = users().collect();
             let change = self.build_file_change(&case, after, &users, chosen, running);
             let waits = !change.services.is_empty() && !self.is_needed_before_deploy(&case, &users);
@@ -349,7 +349,7 @@ impl Upload {
     }
 
     /// Reports a problem if changing this file needs root, and the login user cannot use sudo.
-    fn missing_privilege(&self, case: &FileFacts<'_>) -> Option<Problem> {
+    fn missing_privilege_problem(&self, case: &FileFacts<'_>) -> Option<Problem> {
         let (path, file) = (case.path, self.directory.root.join(case.path));
         let is_private = case.found.is_some_and(|found| found.mode & 0o004 == 0);
         let problem = if root::is_parent_read_only(&file) {
@@ -663,7 +663,7 @@ fn has_relinked_parent(root: &Path, path: &str, last_deploy: Option<SystemTime>)
 
 /// Updates the manifest for a file's action: drops a withheld file, and keeps the original sender
 /// of an unchanged secret.
-fn record_verdict(manifest: &mut Manifest, case: &FileFacts<'_>, verdict: &FileAction) {
+fn record_file_action(manifest: &mut Manifest, case: &FileFacts<'_>, verdict: &FileAction) {
     let Ok(position) = manifest.entry_index(case.path) else {
         return;
     };

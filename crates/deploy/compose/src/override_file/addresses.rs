@@ -20,9 +20,9 @@ use crate::{override_file::override_entry::OverrideEntry, plan::Plan};
 #[derive(Debug, Default)]
 pub struct StandInAddresses {
     /// Network and address, by the stand-in's name in the override file.
-    given: HashMap<String, Vec<(String, IpAddr)>>,
+    assigned: HashMap<String, Vec<(String, IpAddr)>>,
     /// The name of a network that has too few free addresses, if there is one.
-    full: Option<String>,
+    exhausted_network: Option<String>,
 }
 
 impl StandInAddresses {
@@ -42,7 +42,7 @@ impl StandInAddresses {
 
     /// Fails if a network had no free address for a stand-in.
     pub fn check_exhaustion(&self) -> Result<(), Error> {
-        let Some(network) = &self.full else {
+        let Some(network) = &self.exhausted_network else {
             return Ok(());
         };
         let what = format!("the network {network} has too few free addresses");
@@ -54,7 +54,7 @@ impl StandInAddresses {
 
     /// Adds the addresses of a stand-in to its settings.
     pub(crate) fn apply(&self, name: &str, mut settings: OverrideEntry) -> OverrideEntry {
-        for (network, address) in self.given.get(name).into_iter().flatten() {
+        for (network, address) in self.assigned.get(name).into_iter().flatten() {
             settings.set_address(network, *address);
         }
         settings
@@ -90,11 +90,11 @@ impl StandInAddresses {
             };
             match address {
                 Some(address) => self
-                    .given
+                    .assigned
                     .entry(name)
                     .or_default()
                     .push((network.to_owned(), address)),
-                None => self.full = Some(network.to_owned()),
+                None => self.exhausted_network = Some(network.to_owned()),
             }
         }
     }
@@ -108,7 +108,7 @@ fn stand_ins_in(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
         let Some(attachment) = service.networks.get(network) else {
             continue;
         };
-        if plan.doubles.contains(name.as_str()) {
+        if plan.adjacent_stand_ins.contains(name.as_str()) {
             names.push(plan.adjacent_stand_in_name(name));
         }
         if plan.has_ingress(name) {

@@ -82,7 +82,7 @@ pub fn render(plan: &Plan<'_>, directory: &str) -> String {
         }
         if plan.placement.doubled.contains(name) {
             let added = plan.adjacent_stand_in_name(name);
-            let settings = match plan.doubles.contains(name.as_str()) {
+            let settings = match plan.adjacent_stand_ins.contains(name.as_str()) {
                 true => addresses.apply(&added, adjacent_stand_in_entry(base(name), plan, name)),
                 false => base(name).scaled_to_zero(),
             };
@@ -156,7 +156,7 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
         .chain([name])
         .filter(|callee| plan.is_active(callee))
     {
-        if plan.doubles.contains(callee) {
+        if plan.adjacent_stand_ins.contains(callee) {
             settings.start_after(&plan.adjacent_stand_in_name(callee));
         }
         if plan.placement.stand_ins.contains_key(callee) && !service.depends_on.contains_key(callee)
@@ -169,7 +169,7 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
     // through a stand-in that keeps running.
     for (callee, _) in service.links.iter().map(|link| split_link(link)) {
         if let Some(dependency) = service.depends_on.get(callee)
-            && plan.doubles.contains(callee)
+            && plan.adjacent_stand_ins.contains(callee)
             && (!plan.runs_here(callee) || is_recreated_by_plan(plan, callee))
         {
             let mut copy = dependency.whole.clone();
@@ -299,7 +299,7 @@ fn replacing_stand_in_entry(
         }
         settings.set_aliases(network, names);
     }
-    if plan.doubles.contains(name) {
+    if plan.adjacent_stand_ins.contains(name) {
         settings.start_after(&plan.adjacent_stand_in_name(name));
     }
     if service.networks.is_empty() {

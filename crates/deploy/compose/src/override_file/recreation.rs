@@ -172,7 +172,7 @@ fn direct_callee<'a>(
     let mut services = meaning?.services.iter().copied();
     services.find(|callee| {
         plan.is_direct(callee)
-            && plan.doubles.contains(callee)
+            && plan.adjacent_stand_ins.contains(callee)
             && (target == by_name_target(host) || target == *callee)
     })
 }
@@ -208,7 +208,7 @@ fn wrong_link_scope(
             service.mentions_host(host),
         ) {
             (true, true) => Some(RecreateScope::All),
-            (false, false) if !plan.doubles.contains(target) => None,
+            (false, false) if !plan.adjacent_stand_ins.contains(target) => None,
             _ => Some(RecreateScope::WithoutData),
         };
     };

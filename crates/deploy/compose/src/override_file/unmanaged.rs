@@ -58,7 +58,7 @@ pub fn unplaced_profile_services_warning(plan: &Plan<'_>) -> Option<Problem> {
 
 /// Whether Compose started a container contrary to the last placement, while another host runs its
 /// service with the data. The stand-in replaces it again without `--force`.
-pub fn is_stray(plan: &Plan<'_>, container: &LocalContainer) -> bool {
+pub fn is_stray_container(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     let (name, previous) = (&container.service, &plan.previous);
     let has_home = || {
         let mut others = plan.remote_instances(name);
@@ -72,8 +72,8 @@ pub fn is_stray(plan: &Plan<'_>, container: &LocalContainer) -> bool {
         && (plan.home_elsewhere(name).is_some() || has_home())
 }
 
-/// Warns that Compose started a second container of a stateful service (see [`is_stray`]), and says
-/// where the data that it wrote stays.
+/// Warns that Compose started a second container of a stateful service (see
+/// [`is_stray_container`]), and says where the data that it wrote stays.
 pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
     let name = &container.service;
     let anonymous = container.anonymous_volume.as_ref();

@@ -161,7 +161,8 @@ fn names_as_peer(service: &ComposeService, host: &str) -> bool {
 }
 
 fn is_behind_stand_in(plan: &Plan<'_>, name: &str) -> bool {
-    let has_stand_in = plan.doubles.contains(name) || plan.placement.stand_ins.contains_key(name);
+    let has_stand_in =
+        plan.adjacent_stand_ins.contains(name) || plan.placement.stand_ins.contains_key(name);
     has_stand_in && !plan.is_called_directly(name)
 }
 

@@ -110,7 +110,7 @@ pub(crate) fn links_to_replacing_stand_in(plan: &Plan<'_>, name: &str) -> bool {
 
 /// Returns the name of the stand-in, in the override file, that links to this service point to.
 pub(crate) fn called_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
-    match plan.doubles.contains(name) {
+    match plan.adjacent_stand_ins.contains(name) {
         true => Some(plan.adjacent_stand_in_name(name)),
         false => links_to_replacing_stand_in(plan, name).then(|| name.to_owned()),
     }
@@ -119,7 +119,7 @@ pub(crate) fn called_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
 /// Whether a service's stand-in has the `NAME.by-name` aliases. A 0.4.0 container is not recreated
 /// just to add them.
 fn has_by_name_aliases(plan: &Plan<'_>, name: &str) -> bool {
-    let container = match plan.doubles.contains(name) {
+    let container = match plan.adjacent_stand_ins.contains(name) {
         true => plan.retained_container(&plan.adjacent_stand_in_name(name)),
         false => plan.retained_container(name),
     };

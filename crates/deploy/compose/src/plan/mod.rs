@@ -95,7 +95,7 @@ pub struct Plan<'a> {
     pub remote_tools: BTreeMap<&'a str, &'a str>,
     /// Services that get a container for an extra stand-in beside them, through which local callers
     /// connect.
-    pub(crate) doubles: BTreeSet<&'a str>,
+    pub(crate) adjacent_stand_ins: BTreeSet<&'a str>,
     /// Services whose containers `up` recreates, each with the reason if sidecar is the cause.
     pub recreated: BTreeMap<&'a str, Option<Drawback>>,
     /// Compose's config hash of each service, computed with the settings that its container may
@@ -172,7 +172,7 @@ impl<'a> Plan<'a> {
             records: mount_records(Some(&previous), containers),
             tools: BTreeSet::new(),
             remote_tools: BTreeMap::new(),
-            doubles: BTreeSet::new(),
+            adjacent_stand_ins: BTreeSet::new(),
             recreated: BTreeMap::new(),
             hashes: BTreeMap::new(),
             drawbacks: Vec::new(),
@@ -238,9 +238,9 @@ impl<'a> Plan<'a> {
                 && !links_to_replacing_stand_in(self, name)
                 && self.has_caller(name)
             {
-                self.doubles.insert(name);
+                self.adjacent_stand_ins.insert(name);
             }
-            if self.doubles.contains(name) || self.previous.doubled.contains(name) {
+            if self.adjacent_stand_ins.contains(name) || self.previous.doubled.contains(name) {
                 self.placement.doubled.insert(name.to_owned());
             }
         }

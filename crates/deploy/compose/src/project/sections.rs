@@ -4,7 +4,7 @@
 use std::{collections::HashMap, net::IpAddr, ops::Deref};
 
 use catalog::Protocol;
-use docker::{Exec, IpamPool, RestartPolicy};
+use docker::{ExecCommand, IpamPool, RestartPolicy};
 use routes::PortKey;
 use serde::{
     Deserialize, Deserializer,
@@ -212,12 +212,12 @@ pub(crate) struct Hook {
 }
 
 impl Hook {
-    pub(crate) fn to_exec(&self) -> Exec {
+    pub(crate) fn to_exec(&self) -> ExecCommand {
         let words = self.command.iter().flatten();
         let variables = self.environment.iter().filter_map(|(name, value)| {
             Some(format!("{name}={}", unescape_dollars(value.as_str()?)))
         });
-        Exec {
+        ExecCommand {
             command: words.map(|word| unescape_dollars(word)).collect(),
             user: unescape_dollars(&self.user),
             directory: unescape_dollars(&self.working_dir),

@@ -1,10 +1,10 @@
 //! The *data rule*: a service never starts without its existing data, and that data lives on one
 //! host.
 //!
-//! Only [`apply`] makes this decision. `sidecar up` calls it with the facts of all hosts, which may
-//! not be in one cluster yet. `sidecar compose` and `sidecar deploy` call it with the facts of
-//! their own host only. Those facts include the risks that follow from what the agent knows about
-//! the other hosts.
+//! Only [`decide_data_placement`] makes this decision. `sidecar up` calls it with the facts of all
+//! hosts, which may not be in one cluster yet. `sidecar compose` and `sidecar deploy` call it with
+//! the facts of their own host only. Those facts include the risks that follow from what the agent
+//! knows about the other hosts.
 
 use problem::Problem;
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ pub enum DataState {
 
 /// What one host reports about one service.
 #[derive(Debug, Default)]
-pub struct HostFacts<'a> {
+pub struct HostDataFacts<'a> {
     /// The host's display name in messages. `member` is its name in the cluster.
     pub display_name: &'a str,
     pub member: &'a str,
@@ -74,13 +74,13 @@ pub enum PlacementConflict {
     SeveralTargets(Vec<usize>),
 }
 
-pub fn apply(
+pub fn decide_data_placement(
     service: &str,
-    hosts: &[HostFacts<'_>],
+    hosts: &[HostDataFacts<'_>],
     copying: CopyMode,
     advice: FixWording,
 ) -> DataDecision {
-    let positions = |test: fn(&HostFacts<'_>) -> bool| {
+    let positions = |test: fn(&HostDataFacts<'_>) -> bool| {
         Vec::from_iter((0..hosts.len()).filter(|host| test(&hosts[*host])))
     };
     let holders = positions(|host| host.data == DataState::Here);
@@ -152,8 +152,8 @@ pub fn image_data_path_error(
 /// detect that itself if it has not joined the cluster yet.
 fn check_home_in_run(
     name: &str,
-    hosts: &[HostFacts<'_>],
-    target: &HostFacts<'_>,
+    hosts: &[HostDataFacts<'_>],
+    target: &HostDataFacts<'_>,
     advice: FixWording,
 ) -> Option<FailedCheck> {
     let home = hosts.iter().find_map(|host| host.home)?;

@@ -11,6 +11,6 @@ pub mod verification;
 pub use self::{
     advice::FixWording,
     check::{CheckCode, CheckId, FailedCheck},
-    data::{CopyMode, DataState, HostFacts},
+    data::{CopyMode, DataState, HostDataFacts},
     order::{Action, CallOrdering, DependencyGraph, PendingWork},
 };

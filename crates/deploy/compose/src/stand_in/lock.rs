@@ -4,7 +4,7 @@
 
 use std::{io, path::Path, time::Duration};
 
-use net::linux::job_lock::{AgentQuery, LockRequest, Reply};
+use net::linux::job_lock::{AgentQuery, AgentReply, LockRequest};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep, timeout},
@@ -40,16 +40,16 @@ async fn retry_until_granted(request: &LockRequest) -> io::Result<()> {
     let (mut last_line, mut patience_end) = (String::new(), Instant::now() + AGENT_OUTAGE_TIMEOUT);
     loop {
         let line = match request_lock(request).await {
-            Reply::Granted(line) => {
+            AgentReply::Granted(line) => {
                 print_to_stderr(&format!("sidecar: {line}"));
                 return Ok(());
             }
-            Reply::Held(line) => {
+            AgentReply::Held(line) => {
                 patience_end = Instant::now() + AGENT_OUTAGE_TIMEOUT;
                 line
             }
-            Reply::Failed(line) if Instant::now() < patience_end => line,
-            Reply::Failed(line) => {
+            AgentReply::Failed(line) if Instant::now() < patience_end => line,
+            AgentReply::Failed(line) => {
                 return Err(io::Error::other(format!(
                     "giving up after {AGENT_OUTAGE_TIMEOUT:?}, so the job does not run: {line}"
                 )));
@@ -63,12 +63,12 @@ async fn retry_until_granted(request: &LockRequest) -> io::Result<()> {
     }
 }
 
-async fn request_lock(request: &LockRequest) -> Reply {
+async fn request_lock(request: &LockRequest) -> AgentReply {
     let question = AgentQuery::Lock(request.clone());
     let reply = timeout(REPLY_TIMEOUT, question.send(Path::new(PROXY_DIRECTORY))).await;
     let reply = reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     reply.unwrap_or_else(|error| {
-        Reply::Failed(format!(
+        AgentReply::Failed(format!(
             "job {} cannot get its lock: the sidecar agent on this host does not respond: \
              {error}; start the agent, and deploy again",
             request.job

@@ -6,7 +6,7 @@
 
 use std::{path::Path, time::Duration};
 
-use net::linux::job_lock::{AgentQuery, Reply};
+use net::linux::job_lock::{AgentQuery, AgentReply};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::PROXY_DIRECTORY;
@@ -25,7 +25,7 @@ pub(super) async fn wait_for_callers(service: &str) {
             waited: signalled.elapsed(),
         };
         let reply = timeout(REPLY_TIMEOUT, question.send(Path::new(PROXY_DIRECTORY))).await;
-        if !matches!(reply, Ok(Ok(Reply::Held(_)))) {
+        if !matches!(reply, Ok(Ok(AgentReply::Held(_)))) {
             return;
         }
         sleep(STOP_POLL_INTERVAL).await;

@@ -1,6 +1,6 @@
 //! The steps of `sidecar deploy`, and the reading of Compose's dry run.
 
-use docker::{ContainerState, Exec};
+use docker::{ContainerState, ExecCommand};
 
 use super::*;
 use crate::{
@@ -439,11 +439,11 @@ fn dry_run_that_is_unreadable_or_replaces_a_network_is_an_error() {
 fn hook_runs_with_its_settings() {
     let hook = json!({ "command": ["sh", "-c", "kill $$PID"], "user": "app", "environment": { "PID": "1" } });
     let project = project(json!({ "web": { "pre_stop": [hook] } }));
-    let expected = Exec {
+    let expected = ExecCommand {
         command: ["sh", "-c", "kill $PID"].map(str::to_owned).into(),
         user: "app".into(),
         environment: vec!["PID=1".into()],
-        ..Exec::default()
+        ..ExecCommand::default()
     };
     assert_eq!(project.services["web"].pre_stop[0].to_exec(), expected);
 }

@@ -112,7 +112,7 @@ async fn deploy(world: &FakeState, project: &Project, fault: Option<(Fault, usiz
         progress: &fake,
         changes: RefCell::new(changes),
         is_interrupted: &fake.is_interrupted,
-        is_unconfirmed: Cell::new(false),
+        has_unconfirmed_route: Cell::new(false),
         is_tracked: true,
     };
     let outcome = tokio::select! {

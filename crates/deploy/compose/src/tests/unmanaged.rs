@@ -77,7 +77,10 @@ fn container_is_a_stray_only_against_a_choice_and_beside_the_data() {
     ] {
         let cluster = cluster(others);
         let plan = Plan::new(&project, names("web"), previous.as_ref(), &cluster, &[]);
-        assert_eq!(is_stray(&plan, &running("db", has_labels)), expected);
+        assert_eq!(
+            is_stray_container(&plan, &running("db", has_labels)),
+            expected
+        );
     }
 }
 

@@ -73,7 +73,7 @@ fn apply_data_rule(
             failed.extend(facts.into_iter().flat_map(|host| host.risks));
             continue;
         }
-        let decision = data::apply(name, &facts, copying, options.fix_wording());
+        let decision = data::decide_data_placement(name, &facts, copying, options.fix_wording());
         failed.extend(decision.failed_checks);
         if let Some(conflict) = &decision.conflict {
             failed.push(conflicts::conflict_error(

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::{DataState, FailedCheck, HostFacts};
+use compose::rules::{DataState, FailedCheck, HostDataFacts};
 
 use super::{
     facts::{Host, contains_name},
@@ -81,10 +81,10 @@ impl<'a> Mounts<'a> {
 
     /// Returns each host's facts about a service's data, from which the data rule decides where the
     /// service may run.
-    pub(super) fn data_facts(&self, name: &str) -> Vec<HostFacts<'a>> {
+    pub(super) fn data_facts(&self, name: &str) -> Vec<HostDataFacts<'a>> {
         let is_risk = |check: &&FailedCheck| check.is_about_data() && check.problem.subject == name;
         Vec::from_iter(self.hosts.iter().enumerate().map(|(index, host)| {
-            HostFacts {
+            HostDataFacts {
                 display_name: &host.destination,
                 member: &host.description.name,
                 data: self.data_state(index, name),

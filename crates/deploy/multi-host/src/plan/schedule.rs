@@ -60,7 +60,7 @@ struct Scheduler<'a> {
     hosts: &'a [Host],
     graph: DependencyGraph<'a>,
     moves: &'a [Move],
-    open_moves: Vec<&'a Move>,
+    pending_moves: Vec<&'a Move>,
     /// The moves whose services start and are checked before any other work.
     active_moves: Vec<&'a Move>,
     unchecked: Vec<Assignment<'a>>,
@@ -72,7 +72,7 @@ pub fn schedule_steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Ve
         hosts,
         graph: dependency_graph(all_services(hosts)),
         moves,
-        open_moves: moves.iter().collect(),
+        pending_moves: moves.iter().collect(),
         active_moves: Vec::new(),
         unchecked: Vec::new(),
         steps: Vec::new(),
@@ -85,14 +85,18 @@ pub fn schedule_steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Ve
             open.splice(..0, ready);
         } else {
             scheduler.schedule_assignments(ready);
-            scheduler.check_moves(&open);
+            scheduler.schedule_checks_of_moved(&open);
         }
     }
     // A forced move back to a host on which the service still runs has nothing to start, so no task
     // has scheduled it.
-    scheduler
-        .steps
-        .extend(scheduler.open_moves.drain(..).cloned().map(RunStep::Move));
+    scheduler.steps.extend(
+        scheduler
+            .pending_moves
+            .drain(..)
+            .cloned()
+            .map(RunStep::Move),
+    );
     let unchecked = std::mem::take(&mut scheduler.unchecked);
     scheduler.add_step(StageKind::Check, &unchecked);
     let has_changes = !scheduler.steps.is_empty() || hosts.iter().any(|host| host.work.has_more);
@@ -215,13 +219,13 @@ impl<'a> Scheduler<'a> {
             let mut services = tasks.iter().map(|task| task.service);
             services.any(|service| service.name == *name || service.shares.contains(name))
         };
-        self.open_moves
+        self.pending_moves
             .iter()
             .position(|open| open.services.iter().chain(&open.readers).any(is_concerned))
     }
 
     fn begin_move(&mut self, position: usize, ready: &mut Vec<Assignment<'a>>) {
-        let planned = self.open_moves[position];
+        let planned = self.pending_moves[position];
         let mut all_services = self.hosts.iter().flat_map(|host| &host.report.services);
         if planned.is_reversible && !all_services.any(|service| service.is_unmanaged) {
             // Start new services first, since the moved service's health may depend on them.
@@ -229,7 +233,7 @@ impl<'a> Scheduler<'a> {
             self.active_moves.push(planned);
         }
         self.prepare_new_host(planned);
-        self.open_moves.remove(position);
+        self.pending_moves.remove(position);
         self.steps.push(RunStep::Move(planned.clone()));
     }
 
@@ -259,7 +263,7 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Checks the moved services once all of them have started.
-    fn check_moves(&mut self, open: &[Assignment<'a>]) {
+    fn schedule_checks_of_moved(&mut self, open: &[Assignment<'a>]) {
         let is_moved = |task: &Assignment<'a>| self.is_stopped_for_move(&task.service.name);
         if open.iter().any(is_moved) {
             return;
@@ -356,13 +360,13 @@ impl<'a> Scheduler<'a> {
                     .cloned(),
             );
         }
-        for open in &self.open_moves {
+        for open in &self.pending_moves {
             services.retain(|name| !open.services.contains(name));
             if open.from == index {
                 services.extend_from_slice(&open.services);
             }
         }
-        let arriving = self.open_moves.iter().filter(|open| open.to == index);
+        let arriving = self.pending_moves.iter().filter(|open| open.to == index);
         Stage {
             services,
             moving,

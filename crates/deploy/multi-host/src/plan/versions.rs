@@ -25,13 +25,13 @@ pub struct VersionComparison {
     /// The warning that the run reuses images of another commit.
     pub mismatch: Option<Problem>,
     /// How to return to the last working deploy if the run fails.
-    pub last_working: Option<Rollback>,
+    pub last_working: Option<RollbackAdvice>,
     /// What the hosts record if the run succeeds.
     pub(crate) this_deploy: PastDeploy,
 }
 
 #[derive(Debug, Default)]
-pub struct Rollback {
+pub struct RollbackAdvice {
     /// The commit to return to; `None` if that deploy had no commit, or uncommitted changes.
     pub commit: Option<String>,
     /// The command to run; `None` if no variable selects an image, so that the commit alone
@@ -206,7 +206,11 @@ impl<'a> VersionInputs<'a> {
 
     /// Describes how to return to the last deploy. Returns `None` if there was none, or if it
     /// equals this one.
-    fn rollback_advice(&self, last: Option<&PastDeploy>, this: &PastDeploy) -> Option<Rollback> {
+    fn rollback_advice(
+        &self,
+        last: Option<&PastDeploy>,
+        this: &PastDeploy,
+    ) -> Option<RollbackAdvice> {
         let is_first_deploy = self
             .hosts
             .iter()
@@ -237,7 +241,7 @@ impl<'a> VersionInputs<'a> {
                 *value == UNKNOWN_VALUE_PLACEHOLDER && self.uses_image_variable(service, name)
             }),
         };
-        Some(Rollback {
+        Some(RollbackAdvice {
             commit: last
                 .commit
                 .clone()

@@ -61,7 +61,7 @@ pub struct ComposeReferences {
     pub(super) env_files: BTreeSet<String>,
     /// The sources of bind mounts, secrets and env files that are relative to the project or to
     /// `~`.
-    pub(crate) binds: Vec<Bind>,
+    pub(crate) binds: Vec<LocalBindSource>,
     pub(super) builds: Vec<BuildSpec>,
     /// The declared volumes. Unlike Compose's output, this includes those that no service mounts.
     pub(crate) volumes: VolumeDeclarations,
@@ -71,7 +71,7 @@ pub struct ComposeReferences {
 
 /// A path of the user's machine that plain Compose would give to a container.
 #[derive(Debug)]
-pub(crate) struct Bind {
+pub(crate) struct LocalBindSource {
     /// The source path, relative to the project directory. It may begin with `..` or `~`.
     pub(crate) source: String,
     /// The path in the container; empty for a secret or an env file.
@@ -364,7 +364,7 @@ impl ComposeFileReader<'_> {
             let is_read_only = mount["read_only"] == true
                 || parts.any(|mode| mode.split(',').any(|flag| flag == "ro"));
             if source.starts_with(['.', '~']) {
-                self.found.binds.push(Bind {
+                self.found.binds.push(LocalBindSource {
                     source: resolve_relative(base, &source),
                     target,
                     is_read_only,
@@ -383,7 +383,7 @@ impl ComposeFileReader<'_> {
             .into_iter()
             .filter(|text| !text.starts_with('/') && resolve_in_project(base, text).is_none())
         {
-            self.found.binds.push(Bind {
+            self.found.binds.push(LocalBindSource {
                 source: resolve_relative(base, &text),
                 target: String::new(),
                 is_read_only: true,

@@ -40,7 +40,7 @@ pub fn plan(
     hosts.problems.extend(outdated);
     hosts.report_problems(NOTHING_CHANGED_MESSAGE)?;
     hosts.acquire_locks()?;
-    hosts.ask_all(
+    hosts.call_all(
         &|_| Request::PlanTeardown {
             removes_volumes,
             declarations: Some(checkout.references.volumes.clone()),

@@ -11,7 +11,7 @@ use crate::{
     messages::{Request, SessionOptions},
     plan::{Host, membership},
     project::{Checkout, settings::unknown_name_message},
-    transport::{Session, ssh::Printer},
+    transport::{Session, ssh::LinePrinter},
 };
 
 pub const NOTHING_CHANGED_MESSAGE: &str = "nothing was changed";
@@ -19,7 +19,7 @@ pub const NOTHING_CHANGED_MESSAGE: &str = "nothing was changed";
 /// Callbacks through which the client prints a run's output.
 #[derive(Debug, Clone, Copy)]
 pub struct Reporter {
-    pub line: Printer,
+    pub line: LinePrinter,
     pub problems: fn(&[Problem]),
     /// Whether a line about a running step replaces the last one, as on a terminal.
     pub is_live: bool,
@@ -130,26 +130,26 @@ impl Hosts {
     }
 
     /// Sends a request to all hosts in parallel, and passes each response to `keep`.
-    pub fn ask_all<T: DeserializeOwned>(
+    pub fn call_all<T: DeserializeOwned>(
         &mut self,
         request: &dyn Fn(&Host) -> Request,
         keep: &mut dyn FnMut(&mut Host, T),
     ) {
-        self.ask_some(&|_| true, request, keep);
+        self.call_selected(&|_| true, request, keep);
     }
 
-    /// Like [`Hosts::ask_all`], for the hosts that are `selected`.
-    pub(super) fn ask_some<T: DeserializeOwned>(
+    /// Like [`Hosts::call_all`], for the hosts that are `selected`.
+    pub(super) fn call_selected<T: DeserializeOwned>(
         &mut self,
         selected: &dyn Fn(&Host) -> bool,
         request: &dyn Fn(&Host) -> Request,
         keep: &mut dyn FnMut(&mut Host, T),
     ) {
-        self.request_some(selected, request);
+        self.send_to_selected(selected, request);
         self.collect_responses(selected, keep);
     }
 
-    pub(super) fn request_some(
+    pub(super) fn send_to_selected(
         &self,
         selected: &dyn Fn(&Host) -> bool,
         request: &dyn Fn(&Host) -> Request,
@@ -212,7 +212,7 @@ impl Hosts {
     }
 
     pub fn refresh_descriptions(&mut self) {
-        self.ask_all(&|_| Request::Describe, &mut |host, description| {
+        self.call_all(&|_| Request::Describe, &mut |host, description| {
             host.description = description;
         });
     }

@@ -12,10 +12,10 @@ use crate::{
 };
 
 #[derive(Debug, Clone, Default)]
-pub struct Interruption(Arc<Mutex<State>>);
+pub struct Interruption(Arc<Mutex<InterruptionState>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct InterruptionState {
     inputs: Vec<Arc<dyn InputCloser>>,
     /// Describes what an interruption would undo at this moment.
     effect: Option<String>,

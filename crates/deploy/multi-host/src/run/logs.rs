@@ -11,7 +11,7 @@ use crate::{
 const IDLE_RESPONSES_MAX: usize = 4;
 
 pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
-    hosts.ask_all(
+    hosts.call_all(
         &|host| compose_logs_request(host, project, selection, false),
         &mut |_, ()| {},
     );
@@ -21,13 +21,13 @@ pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
 /// move, so all hosts stay connected until then.
 pub fn follow(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
     let is_recent = |host: &Host| host.description.revision >= ProtocolRevision::V0_8;
-    hosts.request_some(&|host| !is_recent(host), &|host| {
+    hosts.send_to_selected(&|host| !is_recent(host), &|host| {
         compose_logs_request(host, project, selection, true)
     });
     let mut idle = 0;
     while idle < IDLE_RESPONSES_MAX {
         idle += 1;
-        hosts.ask_some(
+        hosts.call_selected(
             &is_recent,
             &|_| Request::FollowLogs(selection.clone()),
             &mut |_, is_active| {

@@ -29,19 +29,19 @@ pub(super) struct PreflightResult {
     pub(super) joining: JoinPlan,
     /// The checksum of the uploaded files.
     pub(super) checksum: String,
-    pub(super) transfers: Transfers,
+    pub(super) transfers: PlannedTransfers,
     pub(super) versions: VersionComparison,
     /// Warnings about files that builds will lack.
     pub(super) build_warnings: Vec<Problem>,
 }
 
 /// The copies and moves between hosts.
-pub(super) struct Transfers {
+pub(super) struct PlannedTransfers {
     pub(super) copies: Vec<InputCopy>,
     pub(super) moves: Vec<Move>,
 }
 
-impl Transfers {
+impl PlannedTransfers {
     /// Orders the run's steps. The copies come first, since they cause no downtime.
     pub(super) fn schedule(self, hosts: &[Host], options: &UpOptions) -> Vec<RunStep> {
         let copies = self.copies.into_iter().map(RunStep::Copy);
@@ -154,7 +154,7 @@ fn compare_versions(
     options: &UpOptions,
 ) -> VersionComparison {
     let image_variables = &checkout.references.image_variables;
-    hosts.ask_some(
+    hosts.call_selected(
         &|host| host.description.revision >= ProtocolRevision::V0_8,
         &|_| Request::ImageHistory(image_variables.keys().cloned().collect()),
         &mut |host, history| host.image_history = history,
@@ -175,7 +175,7 @@ pub(super) fn recheck_after_join(
     hosts: &mut Hosts,
     project: &str,
     options: &UpOptions,
-) -> Result<Transfers, Error> {
+) -> Result<PlannedTransfers, Error> {
     request_reports(hosts, options, ProtocolRevision::V0_7);
     check_data(
         hosts,
@@ -196,7 +196,7 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: ProtocolRev
         }))
     };
     let is_recent = |host: &Host| host.description.revision >= revision;
-    hosts.ask_some(&is_recent, &request, &mut |host, report| {
+    hosts.call_selected(&is_recent, &request, &mut |host, report| {
         host.report = report;
         for check in &mut host.report.failed_checks {
             check.problem.part.clone_from(&host.destination);
@@ -217,7 +217,7 @@ fn check_data(
     options: &UpOptions,
     mut failed_checks: Vec<FailedCheck>,
     state: &str,
-) -> Result<Transfers, Error> {
+) -> Result<PlannedTransfers, Error> {
     let plan = data::plan(&hosts.facts, project, options, &mut hosts.sessions);
     failed_checks.extend(plan.failed_checks);
     hosts.problems.extend(plan.problems);
@@ -233,7 +233,7 @@ fn check_data(
         hosts.problems.push(check.into_problem(options));
     }
     hosts.report_problems(&format!("{state}{hint}"))?;
-    Ok(Transfers {
+    Ok(PlannedTransfers {
         copies: plan.copies,
         moves: plan.moves,
     })

@@ -50,7 +50,7 @@ pub fn prepare(
         versions,
         build_warnings,
     } = preflight::run_all(hosts, checkout, options)?;
-    hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
+    hosts.call_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
     // Repeat the warning, which the build output has scrolled off the screen.
     if let Some(warning) = build_warnings.first() {
         for error in hosts

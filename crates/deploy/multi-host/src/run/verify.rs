@@ -121,7 +121,7 @@ fn refresh_statuses(hosts: &mut Hosts) -> Result<(), Error> {
     })
 }
 
-/// Sends a request to all hosts that support it. Unlike [`Hosts::ask_all`], it keeps a host that
+/// Sends a request to all hosts that support it. Unlike [`Hosts::call_all`], it keeps a host that
 /// fails, since the steps refer to hosts by index.
 fn ask_supporting_hosts<T: DeserializeOwned>(
     hosts: &mut Hosts,

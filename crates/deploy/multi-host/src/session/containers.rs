@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use compose::{engine, errors::Context as _, image_check, plan::Plan, project::LocalContainer};
+use compose::{
+    engine, errors::DockerErrorContext as _, image_check, plan::Plan, project::LocalContainer,
+};
 use docker::DockerClient;
 use futures_util::future::join_all;
 use problem::{Error, Problem};

@@ -6,7 +6,7 @@ use std::{
 };
 
 use compose::{
-    errors::Context as _,
+    errors::DockerErrorContext as _,
     files::{CopyState, UnfinishedCopy, relative_path, with_path},
 };
 use docker::{DockerClient, EngineError};

@@ -49,7 +49,7 @@ pub struct ChildRequest {
 
 pub(super) struct Deployment {
     /// The child process that ran the preflight checks. It stays alive to build the images.
-    check: Option<Child>,
+    preflight_child: Option<Child>,
     pub(super) upload: Upload,
     /// The path of the project directory's preview, with the uploaded files, in the scratch
     /// directory.
@@ -108,7 +108,7 @@ impl Deployment {
             .scratch
             .mirror_directory(&upload.directory.root.join(&opening.base))?;
         Ok(Self {
-            check: None,
+            preflight_child: None,
             home: opening.home.clone().into(),
             view,
             upload,
@@ -137,7 +137,7 @@ impl Deployment {
         self.observation = HostSnapshot::take(machine).await;
         self.upload.commit.clone_from(&request.commit);
         let question = self.child_request(machine, request);
-        let child = self.check.insert(spawn_deploy_child(
+        let child = self.preflight_child.insert(spawn_deploy_child(
             &self.view,
             Some(&self.upload.scratch.path),
         )?);
@@ -181,7 +181,7 @@ impl Deployment {
         if self.services.iter().any(|service| service.is_built) {
             self.upload.copy_existing_files()?;
         }
-        let mut child = self.check.take().ok_or_else(|| {
+        let mut child = self.preflight_child.take().ok_or_else(|| {
             io::Error::other("protocol error: a build was requested before the preflight checks")
         })?;
         let answer = query_child(&mut child, &Frame::from_message(&Request::Prepare));
@@ -393,7 +393,7 @@ impl Drop for Deployment {
     /// Closes the check process's stdin and waits for it to exit, since it uses files in the
     /// scratch directory.
     fn drop(&mut self) {
-        if let Some(child) = &mut self.check {
+        if let Some(child) = &mut self.preflight_child {
             let _ = child.wait();
         }
     }

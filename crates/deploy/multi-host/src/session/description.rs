@@ -40,7 +40,7 @@ pub(super) async fn describe_host(
         ..HostDescription::default()
     };
     // Ignore errors: `logs` and `exec` are needed most when the agent is down.
-    let _ = mark_outdated_copies(&mut host.containers, &listed, agent).await;
+    let _ = fill_in_other_homes(&mut host.containers, &listed, agent).await;
     if !opening.writes_files {
         return Ok(host);
     }
@@ -196,7 +196,7 @@ pub(super) async fn check_project_root(
         .map_or(Ok(()), |problem| Err(problem.into()))
 }
 
-async fn mark_outdated_copies(
+async fn fill_in_other_homes(
     containers: &mut [Container],
     listed: &[docker::Container],
     agent: &impl MemberAgent,

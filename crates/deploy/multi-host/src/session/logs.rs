@@ -12,7 +12,7 @@ use std::{
 use compose::{
     deploy::lock,
     engine::{self, project_label},
-    errors::Context as _,
+    errors::DockerErrorContext as _,
 };
 use discovery::docker::{
     compose::{PROJECT_LABEL, SERVICE_LABEL},

@@ -60,7 +60,7 @@ use crate::{
 /// The state of a session. Fields are dropped in this order, so the scratch directory is gone
 /// before the lock is released.
 #[derive(Default)]
-struct State {
+struct SessionState {
     description: HostDescription,
     deployment: Option<Deployment>,
     departures: Departures,
@@ -102,9 +102,9 @@ pub async fn run(opening: &str, agent: impl MemberAgent, console: Console) -> Re
         return Ok(Exit::No);
     };
     let inbox = Inbox::from_stdin();
-    let mut state = State {
+    let mut state = SessionState {
         description,
-        ..State::default()
+        ..SessionState::default()
     };
     // Any other frame is the rest of a failed stream, and ends the session.
     while let Some(frame @ Frame::Message(_)) = inbox.next() {
@@ -124,7 +124,7 @@ fn reply(frame: &Frame) {
     let _ = frame.write(&mut io::stdout());
 }
 
-impl State {
+impl SessionState {
     async fn handle_request(
         &mut self,
         request: Request,

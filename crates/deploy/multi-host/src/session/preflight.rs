@@ -124,7 +124,7 @@ pub async fn run(
     };
     let engine = facts.source.docker_engine(draft.path());
     if !options.dry_run {
-        image::ensure_exists(&facts.source.docker).await?;
+        image::ensure_stand_in_image(&facts.source.docker).await?;
     }
     images::build_and_pull(&engine, &release, options, progress, console).await?;
     image_check::enforce_data_paths(&facts.source.docker, &plan, is_named, options, console)

@@ -11,7 +11,7 @@ use compose::{
         self, PlacementStore, forwarder, inspect_containers, list_volumes, project_label,
         run_stop_hooks,
     },
-    errors::Context as _,
+    errors::DockerErrorContext as _,
     project::{LocalContainer, MountRecord, MountSource, Project, SavedContainer},
     rules::teardown::{KeepReason, VolumeAction, VolumeDeclarations, VolumeFacts, decide_volume},
 };

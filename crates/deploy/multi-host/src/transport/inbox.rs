@@ -35,17 +35,17 @@ const INPUT_BUFFER_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub struct Inbox {
     frames: Receiver<Frame>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<InboxState>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct InboxState {
     is_closed: bool,
     /// The supervised child process. It has not been reaped yet, so its PID cannot be reused.
     child: Option<Pid>,
 }
 
-impl State {
+impl InboxState {
     fn interrupt_if_closed(&self) {
         if let Some(child) = self.child.filter(|_| self.is_closed) {
             // The child may have exited already.
@@ -57,7 +57,7 @@ impl State {
 impl Inbox {
     pub fn from_stdin() -> Self {
         let (sender, frames) = sync_channel(FRAME_QUEUE_CAPACITY);
-        let state = Arc::<Mutex<State>>::default();
+        let state = Arc::<Mutex<InboxState>>::default();
         let shared = Arc::clone(&state);
         thread::spawn(move || {
             forward_stdin_frames(&sender);
@@ -90,7 +90,7 @@ impl Inbox {
 
     /// Returns a reader of one stream. It has to be read to its end.
     pub fn stream_reader(&self) -> impl Read {
-        Stream {
+        StreamReader {
             inbox: self,
             chunk: Some(Cursor::default()),
         }
@@ -121,13 +121,13 @@ impl Inbox {
     }
 }
 
-struct Stream<'a> {
+struct StreamReader<'a> {
     inbox: &'a Inbox,
     /// The current chunk; `None` after the last one.
     chunk: Option<Cursor<Vec<u8>>>,
 }
 
-impl Read for Stream<'_> {
+impl Read for StreamReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while let Some(chunk) = &mut self.chunk {
             let length = chunk.read(buffer)?;
@@ -145,7 +145,7 @@ impl Read for Stream<'_> {
 }
 
 fn forward_stdin_frames(sender: &SyncSender<Frame>) {
-    let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, TimedInput);
+    let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, StdinWithTimeout);
     while let Ok(frame) = Frame::read(&mut input) {
         if frame != Frame::Heartbeat && sender.send(frame).is_err() {
             return;
@@ -153,9 +153,9 @@ fn forward_stdin_frames(sender: &SyncSender<Frame>) {
     }
 }
 
-struct TimedInput;
+struct StdinWithTimeout;
 
-impl Read for TimedInput {
+impl Read for StdinWithTimeout {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let input = rustix::stdio::stdin();
         if poll(

@@ -14,7 +14,7 @@ const UNREACHABLE_HOST_MESSAGES: [&str; 4] = [
 ];
 
 /// Explains why `ssh` exited before the session began.
-pub(crate) fn explain(destination: &str, code: Option<i32>, stderr: &str) -> Problem {
+pub(crate) fn explain_login_failure(destination: &str, code: Option<i32>, stderr: &str) -> Problem {
     let failed =
         |what: String| Problem::failed(destination, what).because(stderr.trim_end_matches('.'));
     match code {

@@ -38,10 +38,10 @@ const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 const PARALLEL_LOGINS_MAX: usize = 8;
 
 /// Prints a line of output from a host.
-pub type Printer = fn(host: &str, line: &str);
+pub type LinePrinter = fn(host: &str, line: &str);
 
 #[derive(Debug)]
-struct Ssh {
+struct SshConnection {
     destination: String,
     ssh: Child,
     /// The stdin of `ssh`; `None` once it is closed.
@@ -139,7 +139,7 @@ fn read_hello(output: &mut dyn BufRead) -> Option<Hello> {
 pub fn open_all(
     destinations: &[&str],
     opening: &SessionOptions,
-    print: Printer,
+    print: LinePrinter,
 ) -> Vec<Result<Session, Error>> {
     let mut sessions = Vec::new();
     for batch in destinations.chunks(PARALLEL_LOGINS_MAX) {
@@ -148,19 +148,19 @@ pub fn open_all(
             .map(|destination| {
                 let config = SshConfig::read(destination);
                 let ssh = configured_command(&config, &["-T", "-oBatchMode=yes"], opening);
-                Ssh::start(destination, shield_from_ctrl_c(ssh, &config), print)
+                SshConnection::start(destination, shield_from_ctrl_c(ssh, &config), print)
             })
             .collect();
         sessions.extend(started.into_iter().map(|session| session?.await_hello()));
     }
     for (session, destination) in sessions.iter_mut().zip(destinations) {
         if session.is_err() && io::stdin().is_terminal() {
-            *session = Ssh::start(
+            *session = SshConnection::start(
                 destination,
                 session_command(destination, &["-T"], opening),
                 print,
             )
-            .and_then(Ssh::await_hello);
+            .and_then(SshConnection::await_hello);
         }
     }
     sessions
@@ -189,8 +189,8 @@ fn shield_from_ctrl_c(mut ssh: Command, config: &SshConfig<'_>) -> Command {
     shell
 }
 
-impl Ssh {
-    fn start(destination: &str, mut ssh: Command, print: Printer) -> Result<Self, Error> {
+impl SshConnection {
+    fn start(destination: &str, mut ssh: Command, print: LinePrinter) -> Result<Self, Error> {
         ssh.stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
@@ -262,7 +262,7 @@ impl Ssh {
     fn failed_login(&mut self) -> Problem {
         let code = self.wait();
         let lines = lock(&self.login_lines).take().unwrap_or_default();
-        login_error::explain(&self.destination, code, &lines.join(" "))
+        login_error::explain_login_failure(&self.destination, code, &lines.join(" "))
     }
 
     /// Closes the input, waits for `ssh` to exit, and returns its exit code.
@@ -284,7 +284,7 @@ impl Ssh {
     }
 }
 
-impl Connection for Ssh {
+impl Connection for SshConnection {
     fn write(&self, frame: &Frame) -> io::Result<()> {
         write(&self.input, frame)
     }
@@ -304,7 +304,7 @@ impl InputCloser for Mutex<Option<ChildStdin>> {
     }
 }
 
-impl Drop for Ssh {
+impl Drop for SshConnection {
     fn drop(&mut self) {
         self.wait();
     }

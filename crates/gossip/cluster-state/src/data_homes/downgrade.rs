@@ -37,7 +37,7 @@ pub(super) fn find_replacement_instance<'a>(
 
 #[cfg(test)]
 mod tests {
-    use catalog::{DecisionContext, HomeReason, Homes, Status, Tags, Timestamp};
+    use catalog::{HomeDecisionMetadata, HomeReason, Homes, Status, Tags, Timestamp};
 
     use super::*;
 
@@ -67,7 +67,7 @@ mod tests {
     #[test]
     fn only_a_sole_instance_from_after_the_last_use_of_the_home_succeeds_it() {
         let mut homes = Homes::default();
-        let occasion = DecisionContext {
+        let occasion = HomeDecisionMetadata {
             by: "old",
             reason: HomeReason::FirstStart,
             now: at(5),

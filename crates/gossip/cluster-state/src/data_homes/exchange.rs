@@ -33,7 +33,7 @@ pub enum Action {
 }
 
 #[derive(Debug)]
-enum Stage {
+enum ExchangeStage {
     /// Requesting the homes tables of those members whose table differs from the local one.
     Fetching(Vec<Member>, Arc<Homes>),
     Sending(Vec<Member>, Arc<Homes>),
@@ -44,7 +44,7 @@ enum Stage {
 /// One exchange of homes tables with a set of members.
 #[derive(Debug)]
 pub struct TableExchange {
-    stage: Stage,
+    stage: ExchangeStage,
     /// The operator's decision, until it has been recorded in the table.
     decision: Option<HomeDecision>,
     unanswered: Vec<String>,
@@ -58,7 +58,7 @@ impl TableExchange {
         seen: &HomesContext,
     ) -> Self {
         Self {
-            stage: Stage::Fetching(members, table.table_to_share(seen)),
+            stage: ExchangeStage::Fetching(members, table.table_to_share(seen)),
             decision: None,
             unanswered: Vec::new(),
             has_failed_to_store: false,
@@ -86,10 +86,10 @@ impl TableExchange {
             )
         };
         match &self.stage {
-            Stage::Fetching(members, own) => ask(members, own, None),
-            Stage::Sending(members, own) => ask(members, own, Some(Homes::clone(own))),
-            Stage::Storing => Action::Store,
-            Stage::Finished(result) => Action::Finish(result.clone()),
+            ExchangeStage::Fetching(members, own) => ask(members, own, None),
+            ExchangeStage::Sending(members, own) => ask(members, own, Some(Homes::clone(own))),
+            ExchangeStage::Storing => Action::Store,
+            ExchangeStage::Finished(result) => Action::Finish(result.clone()),
         }
     }
 
@@ -108,38 +108,38 @@ impl TableExchange {
             }
         }
         self.stage = match &self.stage {
-            Stage::Fetching(_, offered) => {
+            ExchangeStage::Fetching(_, offered) => {
                 for (_, theirs) in &answers {
                     table.merge_peer_table(theirs.as_ref().unwrap_or(offered), seen);
                 }
                 let merged = table.table_to_share(seen);
                 answers.retain(|(_, theirs)| *theirs.as_ref().unwrap_or(offered) != *merged);
                 let behind = answers.into_iter().map(|(member, _)| member);
-                Stage::Sending(behind.collect(), merged)
+                ExchangeStage::Sending(behind.collect(), merged)
             }
-            Stage::Sending(..) => self.decide_or_finish(table, seen),
-            Stage::Storing | Stage::Finished(_) => return,
+            ExchangeStage::Sending(..) => self.decide_or_finish(table, seen),
+            ExchangeStage::Storing | ExchangeStage::Finished(_) => return,
         };
     }
 
     /// Handles the result of an [`Action::Store`].
     pub fn handle_stored(&mut self, is_stored: bool, table: &HomesTable, seen: &HomesContext) {
         self.has_failed_to_store = !is_stored;
-        self.stage = Stage::Fetching(seen.sync_peers(), table.table_to_share(seen));
+        self.stage = ExchangeStage::Fetching(seen.sync_peers(), table.table_to_share(seen));
     }
 
-    fn decide_or_finish(&mut self, table: &mut HomesTable, seen: &HomesContext) -> Stage {
+    fn decide_or_finish(&mut self, table: &mut HomesTable, seen: &HomesContext) -> ExchangeStage {
         let mut unconfirmed = mem::take(&mut self.unanswered);
         if let Some(decision) = self.decision.take() {
             return match table.record_decision(&decision, seen) {
-                Ok(()) => Stage::Storing,
-                Err(error) => Stage::Finished(Err(error)),
+                Ok(()) => ExchangeStage::Storing,
+                Err(error) => ExchangeStage::Finished(Err(error)),
             };
         }
         unconfirmed.sort_unstable();
         if self.has_failed_to_store {
             unconfirmed.insert(0, seen.hostname().to_owned());
         }
-        Stage::Finished(Ok(unconfirmed))
+        ExchangeStage::Finished(Ok(unconfirmed))
     }
 }

@@ -113,7 +113,7 @@ impl HomeManager {
 
     /// Keeps the table in sync with peers, and stores it after each change and at `shutdown`.
     pub async fn run_sync(self, seed: u64, shutdown: CancellationToken) {
-        let compare = self.compare_when_due(seed);
+        let compare = self.run_sync_rounds(seed);
         let store = async {
             let mut host_rx = self.host_tx.subscribe();
             while host_rx.changed().await.is_ok() {
@@ -208,7 +208,7 @@ impl HomeManager {
         }
     }
 
-    async fn compare_when_due(&self, seed: u64) {
+    async fn run_sync_rounds(&self, seed: u64) {
         let mut views_rx = self.views_rx.clone();
         let mut members_rx = self.gossip.members_changed();
         // Wait for the first join. Until then, the only known members may be hosts that have just

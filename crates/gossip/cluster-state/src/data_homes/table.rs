@@ -3,7 +3,7 @@
 
 use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 
-use catalog::{DecisionContext, HomeError, HomeReason, Homes, Service};
+use catalog::{HomeDecisionMetadata, HomeError, HomeReason, Homes, Service};
 use routes::View;
 use serde::{Deserialize, Serialize};
 use tracing::info;
@@ -142,7 +142,7 @@ impl HomesTable {
             Some(client) => format!("{client} through {}", seen.hostname()),
             None => seen.hostname().to_owned(),
         };
-        let occasion = DecisionContext {
+        let occasion = HomeDecisionMetadata {
             by: &by,
             reason: decision.reason,
             now: seen.now.wall,

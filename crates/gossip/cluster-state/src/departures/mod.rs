@@ -173,7 +173,7 @@ impl Departures {
     pub async fn run_sync(self, directory: StateDirectory, seed: u64, shutdown: CancellationToken) {
         let exchange = async {
             tokio::join!(
-                self.compare_when_due(Pcg64Mcg::seed_from_u64(seed)),
+                self.run_sync_rounds(Pcg64Mcg::seed_from_u64(seed)),
                 self.clear_on_cluster_change(),
                 self.mark_missing_members_dead(),
             )
@@ -206,7 +206,7 @@ impl Departures {
         }
     }
 
-    async fn compare_when_due(&self, mut rng: Pcg64Mcg) {
+    async fn run_sync_rounds(&self, mut rng: Pcg64Mcg) {
         let (mut views_rx, started) = (self.views_rx.clone(), now().wall);
         let mut members_rx = self.gossip.members_changed();
         let (mut compared, mut is_informed) = (Vec::new(), false);

@@ -37,7 +37,7 @@ pub async fn probe_silent_hosts(departures: Departures, is_expelled: impl Fn(&st
             let mut others = members.iter().filter(|member| *member.name != **name);
             if is_expelled(name) || others.any(|member| member.addr == host.address) {
                 departures
-                    .send_command(WriterCommand::EndSilence(name.clone()))
+                    .send_command(WriterCommand::EndGracePeriod(name.clone()))
                     .await;
             } else if tests.len() < PROBED_HOSTS_MAX {
                 tests.push(probe_host(&departures, name.clone(), host));
@@ -51,7 +51,7 @@ pub async fn probe_silent_hosts(departures: Departures, is_expelled: impl Fn(&st
 async fn probe_host(departures: &Departures, name: Arc<str>, host: &SilentHost) {
     if runs_without_agent(host).await {
         departures
-            .send_command(WriterCommand::EndSilence(name))
+            .send_command(WriterCommand::EndGracePeriod(name))
             .await;
     }
 }

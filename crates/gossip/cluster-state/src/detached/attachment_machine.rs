@@ -254,7 +254,7 @@ impl AttachmentMachine {
         if self.is_useless_path(&peer.name, report) {
             return;
         }
-        self.note_success(&peer.name);
+        self.remember_reached_by(&peer.name);
         if !self.attachment.receives_gossip() {
             self.reset_to(PartlyReachable, now);
         }
@@ -403,7 +403,7 @@ impl AttachmentMachine {
 
     /// Replaces the stored reports with the relevant reports of a round.
     fn record_reports(&mut self, reports: ReportsByPeer) {
-        let is_one_way = self.seen.counts.show_one_way_path(&self.at_last_ping);
+        let is_one_way = self.seen.counts.indicate_one_way_path(&self.at_last_ping);
         self.reports = reports.clone();
         if self.attachment != Detached {
             // Some member must be able to detect when the fault ends. Go Sidecars cannot, and they
@@ -421,7 +421,7 @@ impl AttachmentMachine {
             if self.is_useless_path(peer, report) {
                 self.reports.remove(peer);
             } else {
-                self.note_success(peer);
+                self.remember_reached_by(peer);
             }
         }
     }
@@ -431,7 +431,7 @@ impl AttachmentMachine {
         self.reports.get(&peer.name).map(ReachReport::is_success)
     }
 
-    fn note_success(&mut self, peer: &str) {
+    fn remember_reached_by(&mut self, peer: &str) {
         if self.reached_by.len() >= REMEMBERED_PEERS_MAX {
             self.reached_by.pop_last();
         }

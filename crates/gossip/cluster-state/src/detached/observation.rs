@@ -7,7 +7,7 @@ use memberlist::{LostMember, Member};
 
 use crate::{
     member_meta::{Feature, MemberMeta},
-    reachability::{ReachReport, Tester, has_instances},
+    reachability::{ReachReport, ReachTester, has_instances},
 };
 
 /// Number of acks without an incoming ping that indicates a one-way path. A member normally
@@ -72,8 +72,8 @@ impl AttachmentContext {
     /// asked. The address of a dead or departed member may have been reassigned, or that member may
     /// have moved to another cluster.
     pub(super) fn is_report_valid(&self, peer: &Peer, report: &ReachReport) -> bool {
-        let is_same_host = |tester: &Tester| {
-            let own = Tester::from_catalog(&self.catalog, &self.members);
+        let is_same_host = |tester: &ReachTester| {
+            let own = ReachTester::from_catalog(&self.catalog, &self.members);
             tester.name == peer.name && tester.shares_cluster_with(&own)
         };
         report.address == Some(self.address)
@@ -119,7 +119,7 @@ impl AttachmentContext {
 impl ProbeCounts {
     /// Whether, since `earlier`, members have acked this host's probes and suspected it, while none
     /// of their pings has arrived.
-    pub(super) fn show_one_way_path(&self, earlier: &Self) -> bool {
+    pub(super) fn indicate_one_way_path(&self, earlier: &Self) -> bool {
         self.pings == earlier.pings
             && self.acks >= earlier.acks + ACKS_WITHOUT_PING
             && self.refutations > earlier.refutations

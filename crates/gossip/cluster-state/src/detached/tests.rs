@@ -9,14 +9,14 @@ use std::{
 };
 
 use catalog::{CatalogState, MemberKind, RecordAuthor, Snapshot, json};
-use memberlist::{ClusterId, LostMember, Membership, NodeState, wire::message::Versions};
+use memberlist::{ClusterId, ClusterMembership, LostMember, NodeState, wire::message::Versions};
 
 use super::*;
 use crate::{
     attachment_state::Attachment::{self, *},
     departures::departures_file,
     member_meta::MemberMeta,
-    reachability::{ReachReport, Tester},
+    reachability::{ReachReport, ReachTester},
     writer::now,
 };
 
@@ -27,7 +27,7 @@ fn address(number: u8) -> SocketAddr {
 fn member(number: u8, cluster: &str) -> memberlist::Member {
     let mut meta = MemberMeta::new("lab");
     let cluster = ClusterId::parse(cluster);
-    meta.membership = Some(Membership { cluster, seeds: 0 });
+    meta.membership = Some(ClusterMembership { cluster, seeds: 0 });
     memberlist::Member {
         name: format!("n{number}"),
         addr: address(number),
@@ -52,8 +52,8 @@ fn catalog(number: u8, has_instances: bool) -> Arc<Snapshot> {
     Arc::new(state.snapshot().clone())
 }
 
-fn tester(number: u8, cluster: &str, has_instances: bool) -> Tester {
-    Tester::from_catalog(&catalog(number, has_instances), &[member(number, cluster)])
+fn tester(number: u8, cluster: &str, has_instances: bool) -> ReachTester {
+    ReachTester::from_catalog(&catalog(number, has_instances), &[member(number, cluster)])
 }
 
 /// The host n0 among its peers n1, n2 and so on. A peer without a report does not respond.
@@ -103,7 +103,7 @@ impl Bench {
         self.connects_as(peer, tester(peer, "a", true));
     }
 
-    fn connects_as(&mut self, peer: u8, tester: Tester) {
+    fn connects_as(&mut self, peer: u8, tester: ReachTester) {
         let report = ReachReport::new(address(0), None, Some(tester));
         self.reports.insert(address(peer), report);
     }

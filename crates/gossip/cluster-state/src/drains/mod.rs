@@ -257,7 +257,7 @@ impl Drains {
     }
 
     /// Restores the drain of a newly found instance that the cluster lists as draining.
-    pub(super) fn restore(&mut self, key: &InstanceKey, now: Now) {
+    pub(super) fn restore_from_record(&mut self, key: &InstanceKey, now: Now) {
         if self.restores_from_records && !self.has_drain(key) && !self.returns.contains_key(key) {
             self.start(key.clone(), None, now);
         }
@@ -381,7 +381,7 @@ mod tests {
         assert_eq!(drains.next_deadline(), Some(now(100).monotonic));
         assert_eq!(drains.take_due(now(100)).0, [key("1")]);
         // This drain has ended, so a record of the cluster does not restore it.
-        drains.restore(&key("1"), now(101));
+        drains.restore_from_record(&key("1"), now(101));
         assert!(!drains.has_drain(&key("1")));
     }
 

@@ -20,7 +20,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use memberlist::{ClusterId, Handle, LostMember, Member, Membership};
+use memberlist::{ClusterId, ClusterMembership, Handle, LostMember, Member};
 use serde::{Deserialize, Serialize};
 use sys::files::state_file::{RetentionPolicy, StateDirectory, StateFile, is_from_other_host};
 use tokio::time::sleep;
@@ -173,14 +173,14 @@ impl KnownMembers {
 
     /// Returns the stored cluster ID and the hash of the seeds, which this host announces at
     /// startup.
-    pub fn membership(&self) -> Membership {
+    pub fn membership(&self) -> ClusterMembership {
         let seeds = hash_seeds(&self.written.seeds);
         let stored = self
             .written
             .identities
             .iter()
             .find(|entry| entry.seeds == seeds);
-        Membership {
+        ClusterMembership {
             cluster: stored.and_then(|entry| ClusterId::parse(&entry.cluster)),
             seeds,
         }
@@ -375,7 +375,7 @@ mod tests {
     /// Stores the state of the host `me` as a member of this cluster.
     fn store(directory: &tempfile::TempDir, seed: &str, cluster: &str) {
         let mut stored = load(directory, seed);
-        let membership = Membership {
+        let membership = ClusterMembership {
             cluster: ClusterId::parse(cluster),
             ..stored.membership()
         };

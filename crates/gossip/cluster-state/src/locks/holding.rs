@@ -257,7 +257,7 @@ impl HolderMachine {
 
 /// The stage of a lock's current round.
 #[derive(Debug)]
-enum Stage {
+enum LockRoundStage {
     Resting {
         until: Instant,
     },
@@ -275,7 +275,7 @@ enum Stage {
 #[derive(Debug)]
 struct JobLock {
     name: String,
-    stage: Stage,
+    stage: LockRoundStage,
     /// Whether the next round should begin immediately.
     is_due: bool,
     /// API requests for this lock that wait for its next round.
@@ -294,7 +294,7 @@ impl JobLock {
     fn new(name: &str, now: Instant) -> Self {
         Self {
             name: name.to_owned(),
-            stage: Stage::Resting { until: now },
+            stage: LockRoundStage::Resting { until: now },
             is_due: true,
             requests: Vec::new(),
             attempts: Vec::new(),
@@ -307,8 +307,8 @@ impl JobLock {
 
     fn next_round_at(&self) -> Option<Instant> {
         match self.stage {
-            Stage::Resting { until } => Some(until),
-            Stage::Taking(_) | Stage::Settling { .. } => None,
+            LockRoundStage::Resting { until } => Some(until),
+            LockRoundStage::Taking(_) | LockRoundStage::Settling { .. } => None,
         }
     }
 
@@ -371,7 +371,7 @@ impl JobLock {
         };
         self.recorded_at.insert(next.clone());
         actions.push_back(Action::Ask(next.clone(), seen.lock_request(&self.name)));
-        self.stage = Stage::Taking(grantors);
+        self.stage = LockRoundStage::Taking(grantors);
     }
 
     /// Handles a grantor's response. `rival` is the holder that it reports, if that is another
@@ -384,8 +384,8 @@ impl JobLock {
         actions: &mut VecDeque<Action>,
     ) {
         match &mut self.stage {
-            Stage::Resting { .. } => {}
-            Stage::Taking(grantors) => {
+            LockRoundStage::Resting { .. } => {}
+            LockRoundStage::Taking(grantors) => {
                 let grantors = mem::take(grantors);
                 if let Some(refusal) =
                     self.check_rejection(grantor, &grantors[grantor], rival, seen)
@@ -396,7 +396,7 @@ impl JobLock {
                     self.acquire_from_next(Some(grantor), grantors, seen, actions);
                 }
             }
-            Stage::Settling {
+            LockRoundStage::Settling {
                 outstanding,
                 other_holders: rivals,
             } => {
@@ -491,7 +491,7 @@ impl JobLock {
                 (hosts, GrantorRequest::Unlock { job, host })
             }
         };
-        self.stage = Stage::Settling {
+        self.stage = LockRoundStage::Settling {
             outstanding: hosts.len(),
             other_holders: BTreeMap::new(),
         };
@@ -502,7 +502,7 @@ impl JobLock {
     }
 
     fn end_round_if_complete(&mut self, now: Instant, actions: &mut VecDeque<Action>) {
-        let Stage::Settling {
+        let LockRoundStage::Settling {
             outstanding: 0,
             other_holders: rivals,
         } = &self.stage
@@ -518,7 +518,7 @@ impl JobLock {
             self.name.clone(),
             waiting.chain(overlap).collect(),
         ));
-        self.stage = Stage::Resting {
+        self.stage = LockRoundStage::Resting {
             until: now + RENEW_INTERVAL,
         };
     }

@@ -12,7 +12,7 @@ use std::{borrow::Cow, net::SocketAddr, time::Duration};
 use bytes::Bytes;
 pub use catalog::MemberKind as Kind;
 use catalog::{Fingerprint, Locality, Timestamp, TunnelHost, json};
-use memberlist::{ClusterId, Member, Membership, MembershipCodec, node::META_BYTES_MAX};
+use memberlist::{ClusterId, ClusterMembership, Member, MembershipCodec, node::META_BYTES_MAX};
 use serde_json::value::RawValue;
 use sys::version::Version;
 
@@ -113,7 +113,7 @@ pub struct MemberMeta<'a> {
     /// The feature level, announced in the JSON field `Queries`.
     pub level: u64,
     /// The member's cluster identity and the hash of its seeds.
-    pub membership: Option<Membership>,
+    pub membership: Option<ClusterMembership>,
     /// Whether the member has [`Feature::ReachTests`], which is announced in a separate field.
     pub tests_reach: bool,
 }
@@ -365,7 +365,7 @@ pub fn accepts_tunnels(meta: &[u8]) -> bool {
 }
 
 /// Returns a member's cluster ID and seed hash, without parsing the other fields.
-pub fn membership(meta: &[u8]) -> Option<Membership> {
+pub fn membership(meta: &[u8]) -> Option<ClusterMembership> {
     parse_membership(find_string(meta, CLUSTER_FIELD_PREFIX)?)
 }
 
@@ -390,23 +390,23 @@ fn level_field(level: u64) -> String {
     format!(",\"Queries\":{level}")
 }
 
-fn membership_field(Membership { cluster, seeds }: Membership) -> String {
+fn membership_field(ClusterMembership { cluster, seeds }: ClusterMembership) -> String {
     let cluster = cluster
         .map(|cluster| cluster.to_string())
         .unwrap_or_default();
     format!("{CLUSTER_FIELD_PREFIX}{cluster:0>16}-{seeds:08x}\"")
 }
 
-fn parse_membership(text: &str) -> Option<Membership> {
+fn parse_membership(text: &str) -> Option<ClusterMembership> {
     let (cluster, seeds) = text.split_once('-')?;
-    Some(Membership {
+    Some(ClusterMembership {
         cluster: ClusterId::parse(cluster),
         seeds: u32::from_str_radix(seeds, 16).ok()?,
     })
 }
 
 /// Returns this host's metadata with the membership replaced, if it fits.
-fn replace_membership(meta: &[u8], membership: Membership) -> Bytes {
+fn replace_membership(meta: &[u8], membership: ClusterMembership) -> Bytes {
     let mut own = MemberMeta::parse(meta);
     own.membership = Some(membership);
     match own.encode() {

@@ -1,6 +1,6 @@
 use super::*;
 
-const MEMBER: Membership = Membership {
+const MEMBER: ClusterMembership = ClusterMembership {
     cluster: None,
     seeds: 7,
 };
@@ -144,7 +144,7 @@ fn membership_is_replaced_at_the_same_length() {
     let mut meta = complete("lab").encode().unwrap();
     let length = meta.len();
     for cluster in ["a1", "ffffffffffffffff", ""].map(ClusterId::parse) {
-        let written = Membership { cluster, seeds: 7 };
+        let written = ClusterMembership { cluster, seeds: 7 };
         meta = replace_membership(&meta, written);
         assert_eq!((membership(&meta), meta.len()), (Some(written), length));
     }

@@ -67,12 +67,12 @@ pub struct ReachReport {
     /// Instance endpoints that the peer could not connect to.
     pub(crate) instances: Vec<UnreachableEndpoint>,
     /// The peer that ran the test; `None` from agents before 0.5.0.
-    pub(crate) tester: Option<Tester>,
+    pub(crate) tester: Option<ReachTester>,
 }
 
 impl ReachReport {
     /// Creates the report of a test of the gossip address alone.
-    pub fn new(address: SocketAddr, error: Option<String>, tester: Option<Tester>) -> Self {
+    pub fn new(address: SocketAddr, error: Option<String>, tester: Option<ReachTester>) -> Self {
         Self {
             address: Some(address),
             gossip: error,
@@ -90,7 +90,7 @@ impl ReachReport {
 /// The sender of a report, which need not be a member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Tester {
+pub struct ReachTester {
     pub(crate) name: String,
     /// The tester's cluster ID. Together with `seeds`, it forms the tester's
     /// [`memberlist::Membership`].
@@ -99,7 +99,7 @@ pub struct Tester {
     pub(crate) has_instances: bool,
 }
 
-impl Tester {
+impl ReachTester {
     /// Describes the host that has this catalog and these members.
     pub fn from_catalog(catalog: &Snapshot, members: &[Member]) -> Self {
         let name = &*catalog.hostname;
@@ -242,7 +242,7 @@ pub fn query_handler(
             let _ = unreached_tx.try_send(name.to_owned());
         }
         let members = gossip.members_changed().borrow().clone();
-        report.tester = Some(Tester::from_catalog(&view.catalog, &members));
+        report.tester = Some(ReachTester::from_catalog(&view.catalog, &members));
         Some(report)
     }
 }

@@ -26,7 +26,7 @@ impl Replica {
             departure,
             since: now.wall,
             last_heard,
-            instances: self.last_instances(&member.name, last_heard),
+            instances: self.instances_at_departure(&member.name, last_heard),
         };
         if host.is_dead() {
             self.state.mark_host_silent(&member.name, member.addr, now);
@@ -38,7 +38,11 @@ impl Replica {
     }
 
     /// Returns the instances that a departing member had when it was last heard from.
-    fn last_instances(&self, name: &str, last_heard: Option<Timestamp>) -> Vec<Arc<Service>> {
+    fn instances_at_departure(
+        &self,
+        name: &str,
+        last_heard: Option<Timestamp>,
+    ) -> Vec<Arc<Service>> {
         // A Go Sidecar writes tombstones for a host that it finds dead, and they may arrive before
         // the notification of the death.
         let has_go_peer = self.go_members.iter().any(|member| member != name);

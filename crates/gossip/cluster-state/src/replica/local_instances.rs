@@ -461,13 +461,13 @@ impl Replica {
         if stored.is_some_and(|stored| {
             stored.status == Status::Draining && !stored.traits.is_held_by_deploy()
         }) {
-            self.drains.restore(key, now);
+            self.drains.restore_from_record(key, now);
         }
     }
 
     /// Re-announces the instances that only serve or stay listed as the last of their service,
     /// after other instances may have changed.
-    pub fn review_last_instances(&mut self, now: Now) {
+    pub fn review_fallback_instances(&mut self, now: Now) {
         if self.effects.changes.is_empty() {
             return;
         }
@@ -590,7 +590,7 @@ impl Replica {
             self.go_reloads.schedule(key, now.monotonic);
         }
         let is_news = stored.is_none_or(|stored| {
-            stored.differs_materially(&record) || self.precedes_start(&stored, now)
+            stored.differs_materially(&record) || self.predates_agent_start(&stored, now)
         });
         if is_news || matches!(if_unchanged, IfUnchanged::Refresh) {
             self.publish_record(record, now, Timestamp::EPOCH);

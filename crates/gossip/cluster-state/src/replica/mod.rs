@@ -242,7 +242,7 @@ impl Replica {
     }
 
     /// Records of this host that were written since the start.
-    pub fn own_changes(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn own_records_since_start(&self) -> impl Iterator<Item = &Arc<Service>> {
         let records = self.state.records_of(&self.hostname);
         records.filter(|record| record.updated > self.sole_owner_since)
     }

@@ -197,7 +197,7 @@ fn to_local_claimant<'a>(
     };
     LocalClaimant {
         service: &own.service,
-        program: own.workload(),
+        workload: own.workload(),
         created: own.first_created,
         announced,
         check,

@@ -89,7 +89,7 @@ impl Replica {
 
     /// Whether peers may mistake a local record for one of the previous agent, and a new timestamp
     /// would fix that.
-    pub(super) fn precedes_start(&self, record: &Service, now: Now) -> bool {
+    pub(super) fn predates_agent_start(&self, record: &Service, now: Now) -> bool {
         let is_later = |start: AgentStart| record.updated < start.time && start.time <= now.wall;
         self.start.is_some_and(is_later) && record.has_ephemeral_port()
     }

@@ -97,7 +97,7 @@ impl TestReplica {
     ) -> ReplicaEffects {
         let input = |replica: &mut Replica| {
             replica.merge_remote(record, now(seconds));
-            replica.review_last_instances(now(seconds));
+            replica.review_fallback_instances(now(seconds));
         };
         self.input(input).1
     }

@@ -71,7 +71,7 @@ pub enum AckSubject {
 
 impl AckSubject {
     /// Whether the hosts have to route to an instance of the snapshot's own host.
-    pub(super) fn needs_routes_here(&self, snapshot: &Snapshot) -> bool {
+    pub(super) fn requires_routes_to_this_host(&self, snapshot: &Snapshot) -> bool {
         let host = &*snapshot.hostname;
         match self {
             Self::OwnRecord(id) => snapshot

@@ -30,7 +30,7 @@ impl ClusterMachine {
         let number = self.rng.random();
         let supports = |name: &str| self.routing_ack_peers.contains(name);
         let snapshot = self.replica.snapshot();
-        let peers = if is_detached && !subject.needs_routes_here(snapshot) {
+        let peers = if is_detached && !subject.requires_routes_to_this_host(snapshot) {
             AckPeers::default()
         } else {
             AckPeers::from_members(snapshot, &subject, supports)

@@ -27,7 +27,7 @@ use catalog::{
     Change, ExpiryPolicy, LocalHost, Now, PortClaim, RecordRejection, Service, Snapshot, Timestamp,
     json,
 };
-use memberlist::{Event, Member, NodeState, Priority};
+use memberlist::{BroadcastPriority, Event, Member, NodeState};
 use problem::{Problem, Reporter};
 use rand::SeedableRng;
 use rand_pcg::Pcg64Mcg;
@@ -35,7 +35,7 @@ use routes::LocalClaimState;
 use tracing::{debug, info, warn};
 
 pub use self::cluster_time::SUSPEND_BEFORE_RESYNC;
-use self::{instance_limit::InstanceQuota, step_timings::Timings};
+use self::{instance_limit::InstanceQuota, step_timings::WriterTimings};
 use crate::{
     cluster_time::ClusterClock,
     drains::{Drain, DrainOperation, HostDrain},
@@ -87,7 +87,7 @@ pub enum Action {
         /// The encoded record to broadcast.
         payload: Bytes,
         /// Priority among other broadcasts.
-        priority: Priority,
+        priority: BroadcastPriority,
     },
     /// Send messages to one member by stream, if it is still a member.
     Send {
@@ -122,7 +122,7 @@ pub enum Action {
 
 /// Counts since start, for metrics.
 #[derive(Debug, Default)]
-pub struct Counters {
+pub struct ClusterCounters {
     /// Records received from peers, by gossip or exchange.
     pub records_received: AtomicU64,
     /// Records and state payloads that could not be decoded.
@@ -145,7 +145,7 @@ pub struct Counters {
     /// time.
     pub clock_correction_seconds: AtomicI64,
     /// Duration of the writer's steps.
-    pub timings: Timings,
+    pub timings: WriterTimings,
 }
 
 fn add_to_counter(counter: &AtomicU64, number: usize) {
@@ -176,7 +176,7 @@ pub struct ClusterMachine {
     clock_problem: Reporter,
     /// Total duration of pauses since an exchange last found no difference.
     paused_total: Duration,
-    counters: Arc<Counters>,
+    counters: Arc<ClusterCounters>,
     log_limit: LogLimiter,
     name_conflicts: BTreeMap<String, (Instant, Reporter)>,
     tables_exchanged: Option<Instant>,
@@ -188,7 +188,7 @@ pub struct ClusterMachine {
 
 impl ClusterMachine {
     /// Creates a state machine around `replica`. Equal seeds and equal inputs give equal behaviour.
-    pub fn new(replica: Replica, counters: Arc<Counters>, seed: u64) -> Self {
+    pub fn new(replica: Replica, counters: Arc<ClusterCounters>, seed: u64) -> Self {
         let mut host_drain_problem = Reporter::default();
         host_drain_problem.set(replica.host_drain().map(HostDrain::reminder_problem));
         Self {
@@ -245,7 +245,7 @@ impl ClusterMachine {
     }
 
     /// The counters since the start.
-    pub fn counters(&self) -> &Counters {
+    pub fn counters(&self) -> &ClusterCounters {
         &self.counters
     }
 
@@ -400,7 +400,7 @@ impl ClusterMachine {
             return;
         }
         let ours = self.snapshot();
-        let own = self.replica.own_changes();
+        let own = self.replica.own_records_since_start();
         if self.initial_sync.is_complete(ours, own, now.monotonic) {
             // Free the expected digest, which takes 8 KiB.
             self.initial_sync = InitialSync::default();
@@ -483,7 +483,7 @@ impl ClusterMachine {
                 existing,
                 claimed,
             } => self.handle_name_conflict(&name, existing, claimed, now),
-            Event::Message(payload) => self.handle_record(&payload, now),
+            Event::Message(payload) => self.handle_gossip_message(&payload, now),
             Event::RemoteState { state, join } => self.handle_remote_state(&state, join, now),
         }
     }
@@ -555,7 +555,7 @@ impl ClusterMachine {
         self.replica.enforce_limits(now);
         self.limit_problems.set(self.limit_problems());
         self.replica.review_holds(now);
-        self.replica.review_last_instances(now);
+        self.replica.review_fallback_instances(now);
         self.replica.review_loopback_ports(now);
         self.replica.review_claims(now);
         let effects = std::mem::take(&mut self.replica.effects);
@@ -576,7 +576,7 @@ impl ClusterMachine {
                 is_status_only: brief,
                 received,
             } = news;
-            let priority = Priority {
+            let priority = BroadcastPriority {
                 brief: brief.then(|| StatusUpdate::encode(&record)).flatten(),
                 source: record.hostname.clone(),
                 // Removals are urgent: until one arrives, requests still go to the instance and

@@ -24,7 +24,7 @@ const SEED_SYNC_MEMBERS_MAX: usize = 64;
 const TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
 
 impl ClusterMachine {
-    pub(super) fn handle_record(&mut self, payload: &Bytes, now: Now) {
+    pub(super) fn handle_gossip_message(&mut self, payload: &Bytes, now: Now) {
         if payload.is_empty() {
             return;
         }
@@ -151,7 +151,7 @@ impl ClusterMachine {
                 return;
             }
         };
-        self.record_comparison(&message);
+        self.cancel_redundant_syncs(&message);
         let now = self.record_peer_clock(&head, now);
         let from = head.from.as_str();
         match message {
@@ -221,7 +221,7 @@ impl ClusterMachine {
 
     /// Cancels scheduled exchanges if `message` is the result of a catalog comparison, which makes
     /// them unnecessary.
-    fn record_comparison(&mut self, message: &Message) {
+    fn cancel_redundant_syncs(&mut self, message: &Message) {
         if let Message::Same { members } | Message::Digest { members, .. } = message {
             self.new_member_sync.exchange_completed();
             // The follow-up exchange of member tables (`NotCompared`) must not cancel the syncs

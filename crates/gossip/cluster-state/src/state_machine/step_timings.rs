@@ -7,12 +7,12 @@ use std::{
 
 /// How often the catalog writer has run one kind of step, and for how long in total.
 #[derive(Debug, Default)]
-pub struct Timing {
+pub struct StepTiming {
     count: AtomicU64,
     micros: AtomicU64,
 }
 
-impl Timing {
+impl StepTiming {
     /// Adds a step that took `time`.
     pub fn add(&self, time: Duration) {
         let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
@@ -30,17 +30,17 @@ impl Timing {
 /// Time spent by the catalog writer, per kind of input. Sending the resulting messages is counted
 /// separately, in `send`.
 #[derive(Debug, Default)]
-pub struct Timings {
+pub struct WriterTimings {
     /// Time spent handling peers' messages.
-    pub message: Timing,
+    pub message: StepTiming,
     /// Time spent merging peers' states.
-    pub merge: Timing,
+    pub merge: StepTiming,
     /// Time spent handling new or changed local instances.
-    pub announce: Timing,
+    pub announce: StepTiming,
     /// Time spent handling removed or crashed local instances.
-    pub withdraw: Timing,
+    pub withdraw: StepTiming,
     /// Time spent passing outgoing messages to gossip.
-    pub send: Timing,
+    pub send: StepTiming,
     /// Time spent on timer ticks, which among other things expire records and tombstones.
-    pub expire: Timing,
+    pub expire: StepTiming,
 }

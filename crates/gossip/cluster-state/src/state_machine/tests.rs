@@ -108,8 +108,8 @@ fn status_update_that_overtakes_its_record_is_applied() {
         updated: now(100).wall,
         ..unchecked.clone()
     };
-    core.handle_record(&StatusUpdate::encode(&healthy).unwrap(), now(100));
-    core.handle_record(&json::encode_service(&unchecked).into(), now(100));
+    core.handle_gossip_message(&StatusUpdate::encode(&healthy).unwrap(), now(100));
+    core.handle_gossip_message(&json::encode_service(&unchecked).into(), now(100));
     assert_eq!(
         core.replica.record("other", "s").map(|record| &**record),
         Some(&healthy)

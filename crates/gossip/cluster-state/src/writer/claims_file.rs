@@ -34,11 +34,11 @@ pub type StoredClaims = BTreeMap<PortClaim, LocalClaimState>;
 
 #[derive(Serialize, Deserialize)]
 struct ClaimsFile {
-    claims: Vec<Entry>,
+    claims: Vec<ClaimsFileEntry>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Entry {
+struct ClaimsFileEntry {
     #[serde(flatten)]
     claim: PortClaim,
     #[serde(rename = "tenure")]
@@ -74,7 +74,7 @@ pub async fn persist_changes(
 fn to_file_format(local_claims: StoredClaims) -> ClaimsFile {
     let entries = local_claims.into_iter();
     let claims = entries
-        .map(|(claim, local_state)| Entry { claim, local_state })
+        .map(|(claim, local_state)| ClaimsFileEntry { claim, local_state })
         .collect();
     ClaimsFile { claims }
 }

@@ -27,7 +27,7 @@ use crate::{
     route_ack::{AckResult, AckSubject, ExpectedRouting, RoutedState},
     state_machine::{
         Action, ClusterMachine, MemberChange,
-        step_timings::{Timing, Timings},
+        step_timings::{StepTiming, WriterTimings},
     },
 };
 use health::LocalUpdate;
@@ -49,7 +49,7 @@ pub enum WriterCommand {
     /// Merge these departed hosts, and remove those that have expired.
     MergeDeparted(Vec<DepartedHost>),
     /// End the grace period of this dead host, which might only have been cut off.
-    EndSilence(Arc<str>),
+    EndGracePeriod(Arc<str>),
     /// This host has moved to another cluster.
     ClusterChanged,
     /// Merge a state that this host has fetched, and reply whether this host now has the same
@@ -122,7 +122,7 @@ pub struct RoutingRequest {
 
 /// One event or request for the catalog writer to handle.
 #[derive(Debug)]
-enum Input {
+enum WriterInput {
     Local(LocalUpdate),
     Gossip(memberlist::Event),
     Drain(DrainRequest),
@@ -136,7 +136,7 @@ enum Input {
 
 /// The channels from which the catalog writer receives events and requests.
 #[derive(Debug)]
-pub struct Inputs {
+pub struct WriterReceivers {
     /// Updates of this host's own instances.
     pub local_rx: mpsc::Receiver<LocalUpdate>,
     /// Gossip events: membership changes, messages and peers' states.
@@ -159,7 +159,7 @@ pub struct Inputs {
 
 /// The channels on which the catalog writer publishes views, changes and state to store.
 #[derive(Debug)]
-pub struct Outputs {
+pub struct WriterSenders {
     /// The catalog with its routes, for all readers.
     pub view_tx: watch::Sender<Arc<View>>,
     /// Journal of instance changes. Each is added after the view that contains it has been
@@ -180,7 +180,7 @@ pub struct CatalogWriter {
     core: ClusterMachine,
     gossip: memberlist::Handle,
     awake: Arc<SuspendDetector>,
-    outputs: Outputs,
+    outputs: WriterSenders,
     deriver: RouteDeriver,
     gate: ReadinessGate,
     /// Callers waiting for the result of a route confirmation query, by query ID.
@@ -202,7 +202,7 @@ impl CatalogWriter {
         gossip: memberlist::Handle,
         awake: Arc<SuspendDetector>,
         deriver: RouteDeriver,
-        outputs: Outputs,
+        outputs: WriterSenders,
     ) -> Self {
         Self {
             core,
@@ -220,7 +220,7 @@ impl CatalogWriter {
     }
 
     /// Applies inputs until every sender of commands is closed.
-    pub async fn run(mut self, mut inputs: Inputs) {
+    pub async fn run(mut self, mut inputs: WriterReceivers) {
         self.publish_view(&inputs);
         while let Some(input) = inputs.next(self.next_deadline()).await {
             let until = Instant::now() + BATCH_TIME_MAX;
@@ -251,34 +251,36 @@ impl CatalogWriter {
     /// Handles an input. Before finishing the join, it first handles the queued gossip events, as
     /// they contain the status that this host's services had before the agent restarted. Likewise,
     /// the members of a fetched table are handled before their records.
-    fn process_input(&mut self, input: Input, inputs: &mut Inputs) {
+    fn process_input(&mut self, input: WriterInput, inputs: &mut WriterReceivers) {
         self.core
             .set_loopback_ports(&inputs.host_rx.borrow(), now());
-        if let Input::WriterCommand(WriterCommand::Joined | WriterCommand::Fetched(..)) = input {
+        if let WriterInput::WriterCommand(WriterCommand::Joined | WriterCommand::Fetched(..)) =
+            input
+        {
             for _ in 0..inputs.gossip_rx.len() {
                 if let Ok(event) = inputs.gossip_rx.try_recv() {
-                    self.handle(Input::Gossip(event));
+                    self.handle(WriterInput::Gossip(event));
                 }
             }
         }
         self.handle(input);
     }
 
-    fn handle(&mut self, input: Input) {
+    fn handle(&mut self, input: WriterInput) {
         let now = now();
         let suspension = self.awake.record_activity(now.monotonic);
         self.core.set_suspended_total(suspension);
         let timing = timing_counter_for(&input);
         match input {
-            Input::Local(update) => self.core.handle_local_update(update, now),
-            Input::Gossip(event) => self.core.handle_gossip_event(event, now),
-            Input::Drain(request) => self.handle_drain_request(request, now),
-            Input::HostDrain(request) => {
+            WriterInput::Local(update) => self.core.handle_local_update(update, now),
+            WriterInput::Gossip(event) => self.core.handle_gossip_event(event, now),
+            WriterInput::Drain(request) => self.handle_drain_request(request, now),
+            WriterInput::HostDrain(request) => {
                 self.core.apply_host_drain_command(request.order, now);
                 self.host_drain_txs.push(request.reply_tx);
             }
-            Input::Hold(request) => self.handle_hold_request(request, now),
-            Input::Routing(request) => {
+            WriterInput::Hold(request) => self.handle_hold_request(request, now),
+            WriterInput::Routing(request) => {
                 let records = request.instances.iter();
                 let replica = self.core.replica();
                 let records = records.filter_map(|(host, id)| replica.record(host, id).cloned());
@@ -288,31 +290,35 @@ impl CatalogWriter {
                 });
                 self.start_ack_query(subject, request.within, request.applied_tx, now);
             }
-            Input::Routed(routed) => self.core.set_routed_state(routed, now),
-            Input::WriterCommand(WriterCommand::Joined) => self.core.first_join_attempted(now),
-            Input::WriterCommand(WriterCommand::DeregisterAll(done_tx)) => {
+            WriterInput::Routed(routed) => self.core.set_routed_state(routed, now),
+            WriterInput::WriterCommand(WriterCommand::Joined) => {
+                self.core.first_join_attempted(now);
+            }
+            WriterInput::WriterCommand(WriterCommand::DeregisterAll(done_tx)) => {
                 self.core.deregister_all(now);
                 // Hand the tombstones to gossip before the confirmation lets the agent leave.
                 self.execute_actions();
                 // The receiver is gone if the agent was told to exit at once.
                 let _ = done_tx.send(());
             }
-            Input::WriterCommand(WriterCommand::Ping(reply_tx)) => {
+            WriterInput::WriterCommand(WriterCommand::Ping(reply_tx)) => {
                 // The caller may be stopping.
                 let _ = reply_tx.send(());
             }
-            Input::WriterCommand(WriterCommand::MergeDeparted(hosts)) => {
+            WriterInput::WriterCommand(WriterCommand::MergeDeparted(hosts)) => {
                 self.core.merge_departed(hosts, now);
             }
-            Input::WriterCommand(WriterCommand::EndSilence(name)) => {
+            WriterInput::WriterCommand(WriterCommand::EndGracePeriod(name)) => {
                 self.core.end_grace_period(&name);
             }
-            Input::WriterCommand(WriterCommand::ClusterChanged) => self.core.cluster_changed(),
-            Input::WriterCommand(WriterCommand::Fetched(state, attachment, is_same_tx)) => {
+            WriterInput::WriterCommand(WriterCommand::ClusterChanged) => {
+                self.core.cluster_changed();
+            }
+            WriterInput::WriterCommand(WriterCommand::Fetched(state, attachment, is_same_tx)) => {
                 // The follower may be gone if the host has rejoined gossip meanwhile.
                 let _ = is_same_tx.send(self.core.merge_fetched(&state, attachment, now));
             }
-            Input::Tick => self.core.tick(now),
+            WriterInput::Tick => self.core.tick(now),
         }
         if let Some(timing) = timing {
             timing(&self.core.counters().timings).add(now.monotonic.elapsed());
@@ -447,7 +453,7 @@ impl CatalogWriter {
     }
 
     /// Derives the routes, and publishes them with the catalog if readers would see a difference.
-    fn publish_view(&mut self, inputs: &Inputs) {
+    fn publish_view(&mut self, inputs: &WriterReceivers) {
         self.store_claims();
         let host = inputs.host_rx.borrow().clone();
         self.core.set_host(&host);
@@ -458,7 +464,7 @@ impl CatalogWriter {
             awaited.extend(readiness::pending_homes_condition(&host, catalog));
             // Report the wait for published ports only if no discovery source is pending: the
             // source's name is more informative.
-            if host.awaits_published && awaited.is_empty() {
+            if host.awaits_published_ports && awaited.is_empty() {
                 awaited.push(readiness::PUBLISHED_PORTS_CONDITION);
             }
         }
@@ -514,58 +520,62 @@ impl CatalogWriter {
     }
 }
 
-impl Inputs {
+impl WriterReceivers {
     /// Returns the next input, or a tick at `deadline`; `None` when the agent is shutting down.
-    async fn next(&mut self, deadline: Option<Instant>) -> Option<Input> {
+    async fn next(&mut self, deadline: Option<Instant>) -> Option<WriterInput> {
         tokio::select! {
-            command = self.commands_rx.recv() => command.map(Input::WriterCommand),
-            Some(update) = self.local_rx.recv() => Some(Input::Local(update)),
-            Some(event) = self.gossip_rx.recv() => Some(Input::Gossip(event)),
-            Some(request) = self.drain_rx.recv() => Some(Input::Drain(request)),
-            Some(request) = self.host_drain_rx.recv() => Some(Input::HostDrain(request)),
-            Some(request) = self.hold_rx.recv() => Some(Input::Hold(request)),
-            Some(request) = self.routing_rx.recv() => Some(Input::Routing(request)),
-            Ok(()) = self.routed_rx.changed() => Some(Input::Routed(self.routed_rx.borrow_and_update().clone())),
-            Ok(()) = self.host_rx.changed() => Some(Input::Tick),
-            () = sys::task::sleep_until_some(deadline.map(Into::into)) => Some(Input::Tick),
+            command = self.commands_rx.recv() => command.map(WriterInput::WriterCommand),
+            Some(update) = self.local_rx.recv() => Some(WriterInput::Local(update)),
+            Some(event) = self.gossip_rx.recv() => Some(WriterInput::Gossip(event)),
+            Some(request) = self.drain_rx.recv() => Some(WriterInput::Drain(request)),
+            Some(request) = self.host_drain_rx.recv() => Some(WriterInput::HostDrain(request)),
+            Some(request) = self.hold_rx.recv() => Some(WriterInput::Hold(request)),
+            Some(request) = self.routing_rx.recv() => Some(WriterInput::Routing(request)),
+            Ok(()) = self.routed_rx.changed() => Some(WriterInput::Routed(self.routed_rx.borrow_and_update().clone())),
+            Ok(()) = self.host_rx.changed() => Some(WriterInput::Tick),
+            () = sys::task::sleep_until_some(deadline.map(Into::into)) => Some(WriterInput::Tick),
         }
     }
 
     /// Returns an input that is already queued.
-    fn try_next(&mut self) -> Option<Input> {
+    fn try_next(&mut self) -> Option<WriterInput> {
         if let Ok(command) = self.commands_rx.try_recv() {
-            return Some(Input::WriterCommand(command));
+            return Some(WriterInput::WriterCommand(command));
         }
         if let Ok(update) = self.local_rx.try_recv() {
-            return Some(Input::Local(update));
+            return Some(WriterInput::Local(update));
         }
         if let Ok(event) = self.gossip_rx.try_recv() {
-            return Some(Input::Gossip(event));
+            return Some(WriterInput::Gossip(event));
         }
         if let Ok(request) = self.drain_rx.try_recv() {
-            return Some(Input::Drain(request));
+            return Some(WriterInput::Drain(request));
         }
         if let Ok(request) = self.routing_rx.try_recv() {
-            return Some(Input::Routing(request));
+            return Some(WriterInput::Routing(request));
         }
         let is_newly_routed = self.routed_rx.has_changed().unwrap_or(false);
         if !is_newly_routed {
             return None;
         }
-        Some(Input::Routed(self.routed_rx.borrow_and_update().clone()))
+        Some(WriterInput::Routed(
+            self.routed_rx.borrow_and_update().clone(),
+        ))
     }
 }
 
 /// Returns the timing counter for this input.
-fn timing_counter_for(input: &Input) -> Option<fn(&Timings) -> &Timing> {
+fn timing_counter_for(input: &WriterInput) -> Option<fn(&WriterTimings) -> &StepTiming> {
     match input {
-        Input::Gossip(memberlist::Event::Message(_)) => Some(|timings| &timings.message),
-        Input::Gossip(memberlist::Event::RemoteState { .. }) => Some(|timings| &timings.merge),
-        Input::Local(LocalUpdate::Present { .. }) => Some(|timings| &timings.announce),
-        Input::Local(LocalUpdate::Crashed { .. } | LocalUpdate::Gone { .. }) => {
+        WriterInput::Gossip(memberlist::Event::Message(_)) => Some(|timings| &timings.message),
+        WriterInput::Gossip(memberlist::Event::RemoteState { .. }) => {
+            Some(|timings| &timings.merge)
+        }
+        WriterInput::Local(LocalUpdate::Present { .. }) => Some(|timings| &timings.announce),
+        WriterInput::Local(LocalUpdate::Crashed { .. } | LocalUpdate::Gone { .. }) => {
             Some(|timings| &timings.withdraw)
         }
-        Input::Tick => Some(|timings| &timings.expire),
+        WriterInput::Tick => Some(|timings| &timings.expire),
         _ => None,
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     key_document::KeyDocument,
     peer_connection::EncryptionFlags,
     store::KeyStore,
-    trust::Trust,
+    trust::TrustState,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -59,11 +59,11 @@ pub(crate) fn lacks_host_key(member: &Member) -> bool {
 }
 
 /// Returns the serialised key document, or `None` while an expelled host could decrypt it.
-fn shareable_document(trust: &Trust) -> Option<String> {
+fn shareable_document(trust: &TrustState) -> Option<String> {
     (!trust.has_compromised_key()).then(|| trust.document.encode().to_string())
 }
 
-fn adopt_newer_keys(trust: &mut Trust, theirs: KeyDocument) {
+fn adopt_newer_keys(trust: &mut TrustState, theirs: KeyDocument) {
     if !trust.has_compromised_key() && theirs.supersedes(&trust.document) {
         trust.document = theirs;
     }
@@ -93,14 +93,14 @@ pub(crate) async fn exchange_at(
     let answer = peer_query::query_address(gossip, &store.identity().name, address, &question);
     let answer: KeyResponse = answer.await.map_err(ExchangeError::Compat)?;
     if let Some(own_keys) = answer.own_keys {
-        return Ok(ExchangeOutcome::OwnKeys(own_keys));
+        return Ok(ExchangeOutcome::ManualKeys(own_keys));
     }
     if let Some(theirs) = answer.gossip_keys.as_deref().and_then(KeyDocument::decode) {
         store
             .update_async(move |trust| adopt_newer_keys(trust, theirs))
             .await;
     }
-    Ok(ExchangeOutcome::Shared(PeerKeyStatus {
+    Ok(ExchangeOutcome::Synced(PeerKeyStatus {
         survives_restart: answer.survives_restart,
         absent: answer.absent,
         ..PeerKeyStatus::default()

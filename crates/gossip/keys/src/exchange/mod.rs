@@ -37,8 +37,8 @@ use crate::{
     peer_connection::{EncryptionFlags, Hello, HostIdentity, PeerConnection},
     roster::{Id, Roster},
     store::KeyStore,
-    token::{InvitationCredentials, Secret},
-    trust::{Peer, Rejection, Trust, key_proofs},
+    token::{InvitationCredentials, InvitationSecret},
+    trust::{Peer, Rejection, TrustState, key_proofs},
 };
 
 /// Timeout for connecting, including the TLS handshake. Linux retransmits a lost SYN after 1 s and
@@ -116,9 +116,9 @@ impl ManualKeyStatus {
 #[derive(Debug)]
 pub(crate) enum ExchangeOutcome {
     /// The peer has this agent's keys, or had newer ones, which this agent has adopted.
-    Shared(PeerKeyStatus),
+    Synced(PeerKeyStatus),
     /// The peer's keys are operator-managed.
-    OwnKeys(ManualKeyStatus),
+    ManualKeys(ManualKeyStatus),
 }
 
 /// Error of a key exchange with another agent.
@@ -155,13 +155,17 @@ pub(crate) enum SyncScope {
     /// The host list is sent only if the two sides know different expulsions.
     Updates,
     /// The server always sends its host list.
-    Census,
+    WithHostList,
 }
 
 impl KeysAndRosterMessage {
     /// Builds the message for a peer, if the peer is trusted. `expulsions` is the digest from the
     /// peer's hello message; if it matches ours, the host list is omitted.
-    fn for_peer(trust: &Trust, peer: &Peer, expulsions: Option<Id>) -> Result<Self, Rejection> {
+    fn for_peer(
+        trust: &TrustState,
+        peer: &Peer,
+        expulsions: Option<Id>,
+    ) -> Result<Self, Rejection> {
         trust.authorize(peer)?;
         let roster = match expulsions == Some(trust.roster.expulsions_digest()) {
             true => trust.roster.without_hosts(),
@@ -171,11 +175,11 @@ impl KeysAndRosterMessage {
         Ok(Self { document, roster })
     }
 
-    fn decode(self) -> io::Result<Trust> {
+    fn decode(self) -> io::Result<TrustState> {
         let text = zeroize::Zeroizing::new(self.document);
         let document = KeyDocument::decode(&text).ok_or(io::ErrorKind::InvalidData)?;
         let roster = self.roster;
-        Ok(Trust { document, roster })
+        Ok(TrustState { document, roster })
     }
 }
 
@@ -191,7 +195,7 @@ async fn with_timeout<T, E: From<io::Error>>(
 async fn exchange_keys_and_roster(
     connection: &mut PeerConnection,
     share: Option<KeysAndRosterMessage>,
-) -> Result<(Trust, PeerKeyStatus), ExchangeError> {
+) -> Result<(TrustState, PeerKeyStatus), ExchangeError> {
     connection.send(&share).await?;
     let answer: Result<ExchangeResponse, Rejection> = connection.receive().await?;
     let answer = answer.map_err(ExchangeError::Refused)?;
@@ -209,7 +213,9 @@ impl KeyStore {
         with_timeout(EXCHANGE_TIMEOUT, async {
             let mut connection = self.dial(address).await?;
             let mut greeting = self.hello();
-            greeting.expulsions.take_if(|_| extent == SyncScope::Census);
+            greeting
+                .expulsions
+                .take_if(|_| extent == SyncScope::WithHostList);
             connection.send(&greeting).await?;
             let (theirs, peer) = connection.receive_hello().await?;
             if matches!(expected, ExpectedHost::Named(name) if name != peer.name) {
@@ -244,10 +250,10 @@ impl KeyStore {
             return Err(ExchangeError::Refused(refusal));
         }
         let greeted = peer.clone();
-        let greet = move |trust: &mut Trust| trust.enrol_if_trusted(&greeted, now());
+        let greet = move |trust: &mut TrustState| trust.enrol_if_trusted(&greeted, now());
         self.update_async(greet).await.map_err(untrusted)?;
         if let Some(switches) = theirs.own_keys {
-            return Ok(ExchangeOutcome::OwnKeys(compare_manual_keys(
+            return Ok(ExchangeOutcome::ManualKeys(compare_manual_keys(
                 &self.key_document(),
                 peer,
                 switches,
@@ -256,9 +262,9 @@ impl KeyStore {
         let share = KeysAndRosterMessage::for_peer(&self.trust(), &peer, theirs.expulsions)
             .map_err(untrusted)?;
         let (news, holding) = exchange_keys_and_roster(&mut connection, Some(share)).await?;
-        let learn = move |trust: &mut Trust| trust.merge_from_peer(&peer, news, now());
+        let learn = move |trust: &mut TrustState| trust.merge_from_peer(&peer, news, now());
         self.update_async(learn).await.map_err(untrusted)?;
-        Ok(ExchangeOutcome::Shared(holding))
+        Ok(ExchangeOutcome::Synced(holding))
     }
 
     /// Redeems this host's invitation for the gossip keys. Fails unless the host at `address` is
@@ -288,7 +294,7 @@ impl KeyStore {
             let is_new = self
                 .update_async(move |trust| trust.adopt_from_inviter(granted))
                 .await;
-            if is_new && self.candidacy.is_none() {
+            if is_new && self.trial_join.is_none() {
                 info!(inviter = peer.name, "the invitation has admitted this host");
             }
             Ok(holding)
@@ -300,7 +306,7 @@ impl KeyStore {
         if let Some(command) = self.own_expulsion() {
             return Err(ExchangeError::Refused(Rejection::Expelled(command)));
         }
-        let of_agent = self.candidacy.as_ref().map(|candidacy| &candidacy.gossip);
+        let of_agent = self.trial_join.as_ref().map(|candidacy| &candidacy.gossip);
         let gossip = self.gossip().or(of_agent);
         let gossip = gossip.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))?;
         let connecting = async {
@@ -316,7 +322,7 @@ impl KeyStore {
         Hello {
             expulsions: Some(trust.roster.expulsions_digest()),
             is_detached: self.is_follower(),
-            candidate: self.candidacy.as_ref().map(|candidacy| candidacy.address),
+            candidate: self.trial_join.as_ref().map(|candidacy| candidacy.address),
             ..own.hello(trust.key_proofs(own.fingerprint))
         }
     }
@@ -403,7 +409,7 @@ impl KeyStore {
                 return Err(Rejection::NameTaken(twin.addr));
             }
             let enrolled = enrol_peer(trust, own, invitation.as_ref(), &mut peer);
-            let (host, fingerprint) = (&peer.name, peer.fingerprint.short());
+            let (host, fingerprint) = (&peer.name, peer.fingerprint.to_short_hex());
             match (&invitation, &enrolled) {
                 (None, _) => {}
                 (Some(_), Ok(())) => info!(host, fingerprint, "an invitation admits a host"),
@@ -418,9 +424,9 @@ impl KeyStore {
 }
 
 fn enrol_peer(
-    trust: &mut Trust,
+    trust: &mut TrustState,
     own: Fingerprint,
-    invitation: Option<&Secret>,
+    invitation: Option<&InvitationSecret>,
     peer: &mut Peer,
 ) -> Result<(), Rejection> {
     match invitation {
@@ -455,7 +461,7 @@ pub enum KeyServer {
     /// Server for agent-managed keys. Guest connections are passed on through the channel.
     Store(Arc<KeyStore>, mpsc::Sender<IncomingGuest>),
     /// Server for operator-managed keys, which it reads from the gossip handle.
-    OwnKeys(HostIdentity, Handle),
+    ManualKeys(HostIdentity, Handle),
 }
 
 impl KeyServer {
@@ -483,7 +489,7 @@ impl KeyServer {
     ) -> io::Result<()> {
         let own = match self {
             Self::Store(store, _) => store.identity(),
-            Self::OwnKeys(own, _) => own,
+            Self::ManualKeys(own, _) => own,
         };
         let mut connection = own.accept(stream).await?;
         let (theirs, peer) = connection.receive_hello().await?;
@@ -498,7 +504,7 @@ impl KeyServer {
                 let stopped = |_| io::ErrorKind::NotConnected.into();
                 guests_tx.send(incoming).await.map_err(stopped)
             }
-            (Self::OwnKeys(_, gossip), _) => {
+            (Self::ManualKeys(_, gossip), _) => {
                 let keys = gossip.keys();
                 let mut greeting = own.hello(key_proofs(own.fingerprint, keys.iter()));
                 greeting.own_keys = Some(EncryptionFlags::from_keys(&keys));

@@ -152,7 +152,7 @@ pub(crate) async fn redeem_at_any_seed(
             Err(error) => unanswered = Some(format!("{seed}: {error}")),
         }
     }
-    let inviter = invited.inviter.short();
+    let inviter = invited.inviter.to_short_hex();
     Err(RedeemError::Unanswered(match unanswered {
         Some(error) => seed_error(
             SeedErrorKind::UNREACHABLE,

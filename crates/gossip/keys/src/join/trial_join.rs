@@ -20,7 +20,7 @@ use crate::{
     },
     store::{
         KeyStore, TrialJoinContext,
-        startup::{HostSettings, StartupState, StoredKeysMatch},
+        startup::{HostSettings, StartupKeys, StoredKeysMatch},
     },
     token::JoinToken,
     trust::Rejection,
@@ -36,7 +36,7 @@ pub struct JoinCandidate {
 
 /// Result of a successful trial join: a member of the cluster has accepted this host.
 #[derive(Debug, Default)]
-pub struct Admission {
+pub struct TrialJoinSuccess {
     /// Why the member could not connect back to the candidate, if it could not.
     pub cannot_connect: Option<String>,
 }
@@ -52,11 +52,11 @@ impl JoinCandidate {
         host: HostSettings<'_>,
         gossip: Handle,
     ) -> io::Result<Self> {
-        let start = StartupState::load(directory, token, host)?;
+        let start = StartupKeys::load(directory, token, host)?;
         let cluster = start.cluster;
         let mut store = KeyStore::new(StateDirectory::default(), token, start)?;
         let address = SocketAddr::new(host.ip, gossip.local_addr().port());
-        store.candidacy = Some(TrialJoinContext { gossip, address });
+        store.trial_join = Some(TrialJoinContext { gossip, address });
         let store = Arc::new(store);
         Ok(Self { store, cluster })
     }
@@ -74,7 +74,7 @@ impl JoinCandidate {
     pub async fn request_admission(
         &self,
         seeds: &[SocketAddr],
-    ) -> Result<Admission, Option<(SocketAddr, SeedError)>> {
+    ) -> Result<TrialJoinSuccess, Option<(SocketAddr, SeedError)>> {
         let mut error = None;
         if !self.store.lacks_keys() {
             match self.authenticate_to_any(seeds).await {
@@ -86,7 +86,7 @@ impl JoinCandidate {
             return Err(error);
         };
         match redeem_at_any_seed(&self.store, &invited, seeds).await {
-            Ok(holding) => Ok(Admission {
+            Ok(holding) => Ok(TrialJoinSuccess {
                 cannot_connect: holding.cannot_connect,
             }),
             // Attribute the error to the inviter, which an invitation lists as its first seed.
@@ -99,7 +99,7 @@ impl JoinCandidate {
     async fn authenticate_to_any(
         &self,
         seeds: &[SocketAddr],
-    ) -> Result<Admission, Option<(SocketAddr, SeedError)>> {
+    ) -> Result<TrialJoinSuccess, Option<(SocketAddr, SeedError)>> {
         let attempt = async |seed| (seed, self.authenticate_to(seed).await);
         let mut attempts = FuturesUnordered::from_iter(seeds.iter().copied().map(attempt));
         let mut found = None;
@@ -116,13 +116,13 @@ impl JoinCandidate {
         Err(found)
     }
 
-    async fn authenticate_to(&self, seed: SocketAddr) -> Result<Admission, SeedError> {
+    async fn authenticate_to(&self, seed: SocketAddr) -> Result<TrialJoinSuccess, SeedError> {
         match self
             .store
             .exchange(seed, ExpectedHost::Any, SyncScope::Updates)
             .await
         {
-            Ok(ExchangeOutcome::Shared(holding)) => Ok(Admission {
+            Ok(ExchangeOutcome::Synced(holding)) => Ok(TrialJoinSuccess {
                 cannot_connect: holding.cannot_connect,
             }),
             Err(ExchangeError::Untrusted(Rejection::Expelled(_))) => Err(seed_error(
@@ -137,11 +137,11 @@ impl JoinCandidate {
             }
             // Fall back to a ping: a host with operator-managed keys does not authorise peers, and
             // a host without a host key closes the connection.
-            Ok(ExchangeOutcome::OwnKeys(_)) | Err(_) => self.ping(seed).await,
+            Ok(ExchangeOutcome::ManualKeys(_)) | Err(_) => self.ping(seed).await,
         }
     }
 
-    async fn ping(&self, address: SocketAddr) -> Result<Admission, SeedError> {
+    async fn ping(&self, address: SocketAddr) -> Result<TrialJoinSuccess, SeedError> {
         let document = self.store.key_document();
         let key = document.verifies_outgoing().then(|| document.primary());
         let (cluster, label) = &self.store.identity().cluster;
@@ -152,7 +152,7 @@ impl JoinCandidate {
             label,
         };
         if key_probe::member_accepts_key(key, receiver).await == Some(true) {
-            return Ok(Admission::default());
+            return Ok(TrialJoinSuccess::default());
         }
         let reason = format!(
             "the host at {address} does not use the key in the join line, or its \

@@ -21,7 +21,7 @@ use crate::{
     join::seed_key_exchange::SeedKeyFetcher,
     key_document::tests::token,
     store::{NotMemberError, startup::load_identity, tests::settings},
-    token::{InvitationCredentials, JoinToken, Secret},
+    token::{InvitationCredentials, InvitationSecret, JoinToken},
     trust::Rejection,
 };
 
@@ -180,7 +180,7 @@ async fn rotation_goes_on_without_a_member_that_has_just_failed() {
     let before = a.store.key_document();
     c.gossip.shutdown().await;
     assert!(a.gossip.member("c").is_some());
-    a.expect(Rotate, true, &[("c", KeyProblem::Away)]).await;
+    a.expect(Rotate, true, &[("c", KeyProblem::Offline)]).await;
     assert_ne!(b.store.key_document().primary(), before.primary());
 }
 
@@ -191,7 +191,7 @@ async fn departed_members_block_finish_on_every_host() {
     c.gossip.shutdown().await;
     a.until_members_are(2).await;
     b.until_members_are(2).await;
-    let away = [("c", KeyProblem::Away)];
+    let away = [("c", KeyProblem::Offline)];
     a.expect(Rotate, true, &away).await;
     let late = Agent::start("late", &[&a, &b]).await;
     late.expect(Finish, false, &away).await;
@@ -233,7 +233,7 @@ async fn rotations_end_when_gossip_accepts_no_more_keys() {
     assert_eq!(a.change(Rotate).await, Err(ChangeError::Unfinished));
     assert_eq!(a.store.key_document(), before);
     a.expect(Finish, true, &[]).await;
-    assert_eq!(a.change(Finish).await, Err(ChangeError::Finished));
+    assert_eq!(a.change(Finish).await, Err(ChangeError::NothingToFinish));
 }
 
 #[tokio::test]
@@ -249,7 +249,7 @@ async fn start_with_own_keys(a: &Agent, has_host_key: bool) -> Handle {
     let (own, responder, connections_rx) =
         member("own", Keyring::new(token(1).key), host_key).await;
     compat::serve_manual_keys(&responder.0, own.clone());
-    tokio::spawn(KeyServer::OwnKeys(host, own.clone()).serve(connections_rx));
+    tokio::spawn(KeyServer::ManualKeys(host, own.clone()).serve(connections_rx));
     join(&own, &[a]).await;
     own
 }
@@ -259,7 +259,7 @@ async fn host_with_own_keys_blocks_each_step(has_host_key: bool) {
     let a = Agent::start("a", &[]).await;
     let own = start_with_own_keys(&a, has_host_key).await;
     a.until_members_are(2).await;
-    let problem = |problem| [("own", KeyProblem::Own(problem))];
+    let problem = |problem| [("own", KeyProblem::ManualKeys(problem))];
     let keys = |keys: [&Key; 2]| Keyring::from_keys(keys.map(Clone::clone)).unwrap();
 
     a.expect(Rotate, false, &problem(LacksNext)).await;
@@ -287,7 +287,7 @@ async fn rotation_can_finish_after_return_to_plain_text() {
         .await;
     fs::remove_dir(broken).unwrap();
     a.expect(Open, true, &[]).await;
-    assert_eq!(a.change(Finish).await, Err(ChangeError::Unused));
+    assert_eq!(a.change(Finish).await, Err(ChangeError::NewKeyNotInUse));
     a.expect(Rotate, true, &[]).await;
     a.expect(Finish, true, &[]).await;
 }
@@ -303,7 +303,7 @@ async fn expulsion_changes_the_key_without_the_host_and_tells_it() {
     assert_eq!(report.fingerprints, [c.store.identity().fingerprint].into());
     assert!(report.change.is_done && report.change.problems.is_empty());
     assert_eq!(
-        (report.change.confirmed, report.away),
+        (report.change.confirmed, report.offline_hosts),
         (names(&["a", "b"]), names(&[]))
     );
     let document = a.store.key_document();
@@ -366,14 +366,14 @@ async fn expulsion_refuses_what_would_go_wrong() {
     a.until_members_are(3).await;
     assert_eq!(
         commands::expel(&a.store, "b").await,
-        Err(CommandError::Unable("own".into()))
+        Err(CommandError::UnsupportedByMembers("own".into()))
     );
     let older = Agent::with("older", &token(1), false).await;
     join(&older.gossip, &[&a]).await;
     a.until_members_are(4).await;
     assert_eq!(
         commands::expel(&a.store, "b").await,
-        Err(CommandError::Unable("older".into()))
+        Err(CommandError::UnsupportedByMembers("older".into()))
     );
     assert_eq!(a.store.key_document(), before);
 }
@@ -399,7 +399,7 @@ async fn keys_travel_in_gossip_only_while_a_member_has_no_host_key() {
 #[tokio::test]
 async fn invitation_brings_the_keys_once_and_only_from_its_inviter() {
     let [a, b, _c] = three_agents().await;
-    let secret = Secret::new().unwrap();
+    let secret = InvitationSecret::new().unwrap();
     let (id, uses, ttl) = (fingerprint_of(&secret.0), 1, TIMEOUT * 10);
     commands::invite(&a.store, InvitationRequest { id, uses, ttl })
         .await

@@ -15,11 +15,11 @@ use zeroize::Zeroizing;
 use crate::{random_bytes, store::state_files};
 
 /// Name of the state directory's subdirectory in which CLI commands create their proof files.
-const PROOFS_DIR: &str = "key-changes";
+const COMMAND_PROOF_DIR_NAME: &str = "key-changes";
 /// Number of random bytes in the name of a proof file.
-const PROOF_BYTES: usize = 16;
+const PROOF_TOKEN_BYTES: usize = 16;
 /// Maximum length of a proof file's content.
-const CONTENT_BYTES_MAX: u64 = 64 << 10;
+const PROOF_CONTENT_BYTES_MAX: u64 = 64 << 10;
 
 /// Proof that a process may change the keys of the agent with this state directory. Valid once, and
 /// until it is dropped.
@@ -37,12 +37,12 @@ impl CommandProof {
     /// If the caller cannot write to the state directory, or the system has no random numbers.
     /// `NotFound` if the agent does not accept proofs.
     pub fn create(directory: &Path, content: &[u8]) -> io::Result<Self> {
-        let text = HEXLOWER.encode(&random_bytes::<PROOF_BYTES>()?);
-        let proofs = directory.join(PROOFS_DIR);
+        let text = HEXLOWER.encode(&random_bytes::<PROOF_TOKEN_BYTES>()?);
+        let proofs = directory.join(COMMAND_PROOF_DIR_NAME);
         // If the state directory was repaired after the agent started, the proof directory is
         // missing. Create it with the agent as its owner, so that the agent can remove the proof.
         if let Ok(keys) = fs::metadata(directory.join(state_files::KEYS_FILE))
-            && create_directory(directory)
+            && create_proof_directory(directory)
         {
             lchown(&proofs, Some(keys.uid()), None)?;
         }
@@ -73,18 +73,18 @@ impl Drop for CommandProof {
 }
 
 /// Creates the directory for proof files. Returns `false` if it exists or cannot be created.
-pub(crate) fn create_directory(state: &Path) -> bool {
+pub(crate) fn create_proof_directory(state: &Path) -> bool {
     DirBuilder::new()
         .mode(0o700)
-        .create(state.join(PROOFS_DIR))
+        .create(state.join(COMMAND_PROOF_DIR_NAME))
         .is_ok()
 }
 
 /// Prepares the proof directory at agent startup, and removes proofs left by killed commands.
 /// Blocks.
 pub fn prepare_proof_directory(state: &Path) {
-    create_directory(state);
-    let proofs = fs::read_dir(state.join(PROOFS_DIR));
+    create_proof_directory(state);
+    let proofs = fs::read_dir(state.join(COMMAND_PROOF_DIR_NAME));
     for proof in proofs.into_iter().flatten().flatten() {
         // The command that created the proof may have just removed it.
         let _ = fs::remove_file(proof.path());
@@ -97,23 +97,23 @@ pub fn prepare_proof_directory(state: &Path) {
 /// # Errors
 /// As [`CommandProof::create`].
 pub fn lock_key_commands(state: &Path) -> io::Result<File> {
-    let proofs = File::open(state.join(PROOFS_DIR))?;
+    let proofs = File::open(state.join(COMMAND_PROOF_DIR_NAME))?;
     proofs.lock()?;
     Ok(proofs)
 }
 
 /// Consumes the proof with this text, and returns its content; `None` if there is no such proof.
 /// Blocks.
-pub fn consume(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
+pub fn consume_proof(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
     // The text becomes part of a path, so accept only a well-formed proof.
     let bytes = HEXLOWER.decode(text.as_bytes()).ok()?;
-    (bytes.len() == PROOF_BYTES).then_some(())?;
-    let path = state.join(PROOFS_DIR).join(text);
+    (bytes.len() == PROOF_TOKEN_BYTES).then_some(())?;
+    let path = state.join(COMMAND_PROOF_DIR_NAME).join(text);
     let file = File::open(&path).ok()?;
     // Removing the file makes the proof single-use: of two concurrent requests, only one succeeds.
     fs::remove_file(path).ok()?;
     let mut content = Zeroizing::new(Vec::new());
-    file.take(CONTENT_BYTES_MAX)
+    file.take(PROOF_CONTENT_BYTES_MAX)
         .read_to_end(&mut content)
         .ok()?;
     Some(content)
@@ -132,27 +132,27 @@ mod tests {
         let missing = CommandProof::create(state, b"order").unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
         prepare_proof_directory(state);
-        let mode = fs::metadata(state.join(PROOFS_DIR))
+        let mode = fs::metadata(state.join(COMMAND_PROOF_DIR_NAME))
             .unwrap()
             .permissions()
             .mode();
         assert_eq!(mode & 0o777, 0o700);
 
         let proof = CommandProof::create(state, b"order").unwrap();
-        assert_eq!(*consume(state, &proof.text).unwrap(), b"order");
-        assert!(consume(state, &proof.text).is_none());
+        assert_eq!(*consume_proof(state, &proof.text).unwrap(), b"order");
+        assert!(consume_proof(state, &proof.text).is_none());
         let unused = CommandProof::create(state, b"order").unwrap().text.clone();
         assert!(
-            consume(state, &unused).is_none(),
+            consume_proof(state, &unused).is_none(),
             "expires with its command"
         );
         for wrong in ["", "..", "../gossip-keys.json"] {
-            assert!(consume(state, wrong).is_none(), "{wrong}");
+            assert!(consume_proof(state, wrong).is_none(), "{wrong}");
         }
         let killed = CommandProof::create(state, b"order").unwrap();
         prepare_proof_directory(state);
         assert!(
-            consume(state, &killed.text).is_none(),
+            consume_proof(state, &killed.text).is_none(),
             "expires with its agent"
         );
     }

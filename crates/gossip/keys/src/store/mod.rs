@@ -26,17 +26,17 @@ use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
 use self::{
-    startup::{HostSettings, StartupState, StoredKeysMatch},
+    startup::{HostSettings, StartupKeys, StoredKeysMatch},
     state_files::{KEYS_FILE, KEYS_STATE_FILE, REPLACED_FILE_SUFFIX},
 };
 use crate::{
-    key_document::{KeyDocument, Protection, StoredKeys},
+    key_document::{EncryptionMode, KeyDocument, StoredKeys},
     now,
     peer_connection::HostIdentity,
     random_key,
     roster::{HostAction, Roster},
     token::{InvitationCredentials, JoinToken},
-    trust::Trust,
+    trust::TrustState,
 };
 
 /// Maximum number of detached hosts (followers) recorded as having fetched the current key. Further
@@ -49,11 +49,11 @@ pub struct KeyStore {
     directory: StateDirectory,
     token: JoinToken,
     own: HostIdentity,
-    trust_tx: watch::Sender<Arc<Trust>>,
+    trust_tx: watch::Sender<Arc<TrustState>>,
     /// Lock that is held while the keys or the roster are being modified.
     changing: Mutex<()>,
     /// The keys and roster last written to disk. Locked while the files are written.
-    saved: Mutex<SavedState>,
+    saved: Mutex<SavedKeysAndRoster>,
     /// Names of the members whose last exchange has failed.
     missed: Mutex<BTreeSet<String>>,
     /// Notified when a member is added to `missed`.
@@ -68,7 +68,7 @@ pub struct KeyStore {
     pub(crate) is_switching_cluster: AtomicBool,
     /// Gossip handle and address of the running agent. Set only in the temporary store that tests a
     /// join line; see [`crate::join::trial_join`].
-    pub(crate) candidacy: Option<TrialJoinContext>,
+    pub(crate) trial_join: Option<TrialJoinContext>,
     /// Handle of the gossip member; set once gossip has started.
     gossip: OnceLock<Handle>,
     /// Tells whether this host is a full member or detached. Set once peers start testing whether
@@ -78,7 +78,7 @@ pub struct KeyStore {
 
 /// The state last written to disk.
 #[derive(Debug)]
-struct SavedState {
+struct SavedKeysAndRoster {
     document: Option<KeyDocument>,
     roster: Option<Roster>,
     /// Whether the files still belong to the previous cluster. They are kept until the new join
@@ -122,7 +122,7 @@ impl KeyStore {
         token: &JoinToken,
         host: HostSettings<'_>,
     ) -> io::Result<(Self, TunnelKey)> {
-        let start = StartupState::load(&directory, token, host)?;
+        let start = StartupKeys::load(&directory, token, host)?;
         if start.cluster == StoredKeysMatch::Other {
             info!(
                 "the join line is new to this host: once its cluster has admitted the host, the previous gossip keys are in \
@@ -139,7 +139,7 @@ impl KeyStore {
     pub(crate) fn new(
         directory: StateDirectory,
         token: &JoinToken,
-        start: StartupState,
+        start: StartupKeys,
     ) -> io::Result<Self> {
         Ok(Self {
             directory,
@@ -147,7 +147,7 @@ impl KeyStore {
             own: start.own,
             trust_tx: watch::Sender::new(Arc::new(start.trust)),
             changing: Mutex::default(),
-            saved: Mutex::new(SavedState {
+            saved: Mutex::new(SavedKeysAndRoster {
                 document: None,
                 roster: start.stored_roster,
                 is_of_other_cluster: start.cluster == StoredKeysMatch::Other,
@@ -157,19 +157,19 @@ impl KeyStore {
             synced_followers: Mutex::default(),
             isolation_key: random_key()?,
             is_switching_cluster: AtomicBool::new(false),
-            candidacy: None,
+            trial_join: None,
             gossip: OnceLock::new(),
             attachment_rx: OnceLock::new(),
         })
     }
 
     /// Returns the current keys and roster.
-    pub fn trust(&self) -> Arc<Trust> {
+    pub fn trust(&self) -> Arc<TrustState> {
         self.trust_tx.borrow().clone()
     }
 
     /// Returns a receiver for changes of [`Self::trust`].
-    pub fn subscribe(&self) -> watch::Receiver<Arc<Trust>> {
+    pub fn subscribe(&self) -> watch::Receiver<Arc<TrustState>> {
         self.trust_tx.subscribe()
     }
 
@@ -186,7 +186,7 @@ impl KeyStore {
     /// Returns the keys that gossip should use. An expelled host gets a key that no other host has:
     /// with the old keys, it could join a member that has lost its state and restarted with its
     /// original join line.
-    fn effective_gossip_keys_of(&self, trust: &Trust) -> KeyDocument {
+    fn effective_gossip_keys_of(&self, trust: &TrustState) -> KeyDocument {
         match trust.roster.expulsion_of(self.own.fingerprint) {
             Some(_) => KeyDocument::new(self.isolation_key.clone(), false),
             None => trust.document.clone(),
@@ -271,7 +271,7 @@ impl KeyStore {
 
     /// Whether the join line's cluster has admitted this host, or the operator has run a command
     /// for that cluster on it.
-    fn has_joined_new_cluster(&self, trust: &Trust) -> bool {
+    fn has_joined_new_cluster(&self, trust: &TrustState) -> bool {
         let has_peers = self
             .gossip()
             .is_some_and(|gossip| gossip.members().len() > 1);
@@ -395,7 +395,7 @@ impl KeyStore {
         if let Some(path) = self.directory.path() {
             // Try on every save, as the state directory may have been repaired. If this fails,
             // commands report the missing directory.
-            command_proof::create_directory(path);
+            command_proof::create_proof_directory(path);
         }
         if self.lacks_keys() {
             return false;
@@ -409,7 +409,7 @@ impl KeyStore {
             saved.is_of_other_cluster = false;
             saved.roster = None;
         }
-        let Trust { document, roster } = &*trust;
+        let TrustState { document, roster } = &*trust;
         // Write the roster first: after a crash, an agent must not have a new key without the
         // expulsion that caused it.
         if !saved
@@ -433,10 +433,10 @@ impl KeyStore {
 
     /// Modifies the keys and roster, applies the result to gossip, and saves it unless only
     /// enrolments have changed. Blocks.
-    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Trust) -> T) -> T {
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut TrustState) -> T) -> T {
         let changing = lock(&self.changing);
         let before = self.trust();
-        let mut after = Trust::clone(&before);
+        let mut after = TrustState::clone(&before);
         let result = change(&mut after);
         if after != *before {
             self.apply_to_gossip(&before, &after);
@@ -450,14 +450,14 @@ impl KeyStore {
     /// Like [`Self::update`], but runs on a blocking thread.
     pub(crate) async fn update_async<T: Send + 'static>(
         self: &Arc<Self>,
-        change: impl FnOnce(&mut Trust) -> T + Send + 'static,
+        change: impl FnOnce(&mut TrustState) -> T + Send + 'static,
     ) -> T {
         let store = self.clone();
         run_blocking_work(move || store.update(change)).await
     }
 
     /// Applies changed keys and new expulsions to gossip, and logs them.
-    fn apply_to_gossip(&self, before: &Trust, after: &Trust) {
+    fn apply_to_gossip(&self, before: &TrustState, after: &TrustState) {
         let Some(gossip) = self.gossip() else { return };
         let expulsions = after.roster.expulsions.iter();
         let mut new = expulsions
@@ -484,9 +484,9 @@ impl KeyStore {
             return warn!(%error, "gossip keys cannot be changed");
         }
         let protection = match document.protection {
-            Protection::Open => "gossip is in plain text",
-            Protection::Mixed => "gossip is encrypted, and plain text is accepted",
-            Protection::Private => "gossip is encrypted",
+            EncryptionMode::Open => "gossip is in plain text",
+            EncryptionMode::Mixed => "gossip is encrypted, and plain text is accepted",
+            EncryptionMode::Private => "gossip is encrypted",
         };
         let (revision, keys) = (document.revision, document.keys().count());
         info!(revision, keys, "gossip keys changed: {protection}");
@@ -553,7 +553,9 @@ pub(crate) mod tests {
         let store = open(2);
         assert_eq!(*store.key_document().primary(), token(2).key);
         assert_eq!(text(FILE), before, "until that cluster takes the host in");
-        store.update(|trust| trust.document = trust.document.with_protection(Protection::Private));
+        store.update(|trust| {
+            trust.document = trust.document.with_protection(EncryptionMode::Private);
+        });
         assert_eq!(text("gossip-keys.json.replaced"), before);
         store_new_cluster(directory.path(), KeyDocument::from_token(&token(3))).unwrap();
         assert_ne!(text("gossip-keys.json.replaced"), before);

@@ -21,7 +21,7 @@ use crate::{
         state_files,
     },
     token::JoinToken,
-    trust::Trust,
+    trust::TrustState,
 };
 
 /// The settings by which other agents know a host.
@@ -74,17 +74,17 @@ pub enum StoredKeysMatch {
 
 /// The state of a host that starts with a join line.
 #[derive(Debug)]
-pub(crate) struct StartupState {
+pub(crate) struct StartupKeys {
     pub(crate) own: HostIdentity,
     /// Seed of the host's key pair.
     pub(crate) seed: TunnelKey,
-    pub(crate) trust: Trust,
+    pub(crate) trust: TrustState,
     pub(crate) cluster: StoredKeysMatch,
     /// The roster on disk.
     pub(crate) stored_roster: Option<Roster>,
 }
 
-impl StartupState {
+impl StartupKeys {
     /// Loads the state from the state directory. Writes nothing, except that a new join line gets a
     /// new key pair, which is stored next to the current one. Blocks.
     pub(crate) fn load(
@@ -113,7 +113,7 @@ impl StartupState {
                 roster.hosts.contains_key(&invited.inviter) && !roster.is_expelled_name(host.name)
             },
         );
-        let mut trust = Trust {
+        let mut trust = TrustState {
             document: KeyDocument::from_token(token),
             roster: Roster::default(),
         };

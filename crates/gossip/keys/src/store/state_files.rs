@@ -11,7 +11,7 @@ use sys::{
 };
 
 use crate::{
-    key_document::{self, KeyDocument, Protection, StoredKeys},
+    key_document::{self, EncryptionMode, KeyDocument, StoredKeys},
     roster::Roster,
 };
 
@@ -85,7 +85,7 @@ pub enum NewClusterKeyError {
 pub fn new_cluster_key(directory: &StateDirectory, name: &str) -> Result<Key, NewClusterKeyError> {
     if let Some(StoredKeys { document, token }) = load_keys(directory) {
         // `join-token` created this key, so other hosts may already have its join line.
-        if token.is_none() && document.protection == Protection::Private {
+        if token.is_none() && document.protection == EncryptionMode::Private {
             return Ok(document.primary().clone());
         }
         let roster = load_roster(directory).unwrap_or_default();

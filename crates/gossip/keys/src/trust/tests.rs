@@ -9,7 +9,7 @@ use catalog::{GuestAccess, GuestScope, TunnelKey};
 
 use super::*;
 use crate::{
-    key_document::{Protection, StoredKeys},
+    key_document::{EncryptionMode, StoredKeys},
     roster::Invitation,
 };
 
@@ -18,7 +18,7 @@ const NOW: Timestamp = Timestamp::EPOCH;
 #[derive(Debug, Clone)]
 struct Host {
     fingerprint: Fingerprint,
-    trust: Trust,
+    trust: TrustState,
 }
 
 fn key(number: u16) -> Key {
@@ -32,19 +32,21 @@ fn id(number: u16) -> Id {
 impl Host {
     /// A new installation with a join line.
     fn new(number: u16, line: &Key) -> Self {
-        let mut trust = Trust {
+        let mut trust = TrustState {
             document: KeyDocument::new(line.clone(), false),
             roster: Roster::default(),
         };
         let fingerprint = id(number);
-        trust.roster.enrol(fingerprint, &fingerprint.short(), NOW);
+        trust
+            .roster
+            .enrol(fingerprint, &fingerprint.to_short_hex(), NOW);
         Self { fingerprint, trust }
     }
 
     fn peer(&self) -> Peer {
         Peer {
             fingerprint: self.fingerprint,
-            name: self.fingerprint.short(),
+            name: self.fingerprint.to_short_hex(),
             passes: self.trust.key_proofs(self.fingerprint),
         }
     }
@@ -52,7 +54,7 @@ impl Host {
     fn act(&self) -> HostAction {
         HostAction {
             at: NOW,
-            host: self.fingerprint.short(),
+            host: self.fingerprint.to_short_hex(),
             fingerprint: self.fingerprint,
         }
     }
@@ -93,7 +95,7 @@ impl Host {
     fn expel(&mut self, number: u16, host: Fingerprint) {
         let made = self.act();
         self.trust
-            .expel(id(number), made, &host.short(), [host].into());
+            .expel(id(number), made, &host.to_short_hex(), [host].into());
     }
 
     /// Takes one step of an expulsion. Returns whether there was one.
@@ -107,13 +109,13 @@ impl Host {
     }
 
     fn restart(&mut self) {
-        let Trust { document, roster } = self.trust.clone();
+        let TrustState { document, roster } = self.trust.clone();
         let stored = StoredKeys {
             document,
             token: None,
         }
         .encode();
-        self.trust = Trust {
+        self.trust = TrustState {
             document: KeyDocument::decode(&stored).unwrap(),
             roster: serde_json::from_slice(&serde_json::to_vec(&roster).unwrap()).unwrap(),
         };
@@ -274,7 +276,7 @@ fn expulsion_makes_room_when_gossip_accepts_no_more_keys() {
     a.expel(100, x.fingerprint);
     a.complete(&key(16));
     assert_eq!(Vec::from_iter(a.trust.document.keys()), [&key(16)]);
-    assert_eq!(a.trust.document.protection, Protection::Private);
+    assert_eq!(a.trust.document.protection, EncryptionMode::Private);
 }
 
 /// An event in a scenario. Its numbers select hosts. Any subset of the exchanges can happen, so

@@ -39,7 +39,7 @@ use self::core::{CoreQueue, CoreTask};
 use self::security::SharedEnvelope;
 use self::stats::SharedStats;
 use self::streams::{StreamError, Streams};
-use crate::node::{ConfigError, Node, Priority, StreamRequest};
+use crate::node::{BroadcastPriority, ConfigError, Node, StreamRequest};
 use crate::wire::{Keyring, KeyringError};
 
 pub use self::security::KeysInUse;
@@ -151,11 +151,11 @@ pub struct JoinOutcome {
 /// leave.
 #[derive(Debug, Clone)]
 pub struct Handle {
-    inner: Arc<Inner>,
+    inner: Arc<HandleInner>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct HandleInner {
     core: CoreQueue,
     members_rx: watch::Receiver<Arc<Vec<Member>>>,
     stats: Arc<SharedStats>,
@@ -247,7 +247,7 @@ pub async fn start_on_shared_port(
     ));
 
     let handle = Handle {
-        inner: Arc::new(Inner {
+        inner: Arc::new(HandleInner {
             core: queue,
             members_rx,
             stats,
@@ -266,11 +266,11 @@ impl Handle {
     /// Broadcasts a message to all members, see [`Node::broadcast`]. Never waits: if the command
     /// queue is full, the message is dropped and counted.
     pub fn broadcast(&self, key: Option<String>, payload: Bytes) {
-        self.broadcast_with(key, payload, Priority::default());
+        self.broadcast_with(key, payload, BroadcastPriority::default());
     }
 
     /// Like [`Handle::broadcast`], with a source and an urgency, see [`Node::broadcast_with`].
-    pub fn broadcast_with(&self, key: Option<String>, payload: Bytes, priority: Priority) {
+    pub fn broadcast_with(&self, key: Option<String>, payload: Bytes, priority: BroadcastPriority) {
         let broadcast = move |core: &mut CoreTask, _| {
             core.node.broadcast_with(key, payload, &priority);
         };

@@ -68,10 +68,10 @@ impl std::fmt::Debug for Streams {
 }
 
 /// Parameters that determine what this node sends in one state exchange.
-struct Exchange {
+struct ExchangeParams {
     join: bool,
     /// Whether this node may omit its member table.
-    may_be_brief: bool,
+    may_omit_table: bool,
     /// Whether the request comes from a detached node, which copies the table.
     is_fetch: bool,
     role: ExchangeRole,
@@ -180,14 +180,14 @@ impl Streams {
 
     /// Encodes the member table and the application's state. Serialising, compressing and
     /// encrypting run on a blocking thread, since they would delay the threads that answer pings.
-    async fn encode_own_state(&self, exchange: Exchange) -> Result<Vec<u8>, StreamError> {
-        let Exchange {
+    async fn encode_own_state(&self, exchange: ExchangeParams) -> Result<Vec<u8>, StreamError> {
+        let ExchangeParams {
             join,
             role,
             is_fetch,
             ..
         } = exchange;
-        if exchange.may_be_brief
+        if exchange.may_omit_table
             && let Some(brief) = self.encode_without_table(&role).await?
         {
             return Ok(brief);

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::cluster_id::{ClusterId, Membership};
+use super::cluster_id::{ClusterId, ClusterMembership};
 use super::membership::ReportSource;
 use super::{Node, StreamRequest};
 use crate::wire::message::{
@@ -153,7 +153,7 @@ impl Node {
     fn looks_like_own_cluster(
         &self,
         now: Instant,
-        own: Membership,
+        own: ClusterMembership,
         sender: &PushNode,
         table: &PushPull,
     ) -> bool {
@@ -191,7 +191,7 @@ impl Node {
             .identity
             .own
             .and_then(|_| self.decode_membership(&alive.meta));
-        let Some(Membership {
+        let Some(ClusterMembership {
             cluster: Some(cluster),
             seeds,
         }) = theirs

@@ -25,19 +25,19 @@ impl fmt::Display for ClusterId {
 
 /// The cluster that a member belongs to, and a hash of the seeds that led it there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Membership {
+pub struct ClusterMembership {
     /// The cluster's identity; `None` until the member has learned or generated it.
     pub cluster: Option<ClusterId>,
     /// Hash of the member's configured seeds; 0 if it has none.
     pub seeds: u32,
 }
 
-/// Encoding of a [`Membership`] in the application's metadata.
+/// Encoding of a [`ClusterMembership`] in the application's metadata.
 #[derive(Debug, Clone, Copy)]
 pub struct MembershipCodec {
     /// Reads the membership from metadata. Returns `None` for members that do not support cluster
     /// identities.
-    pub read: fn(meta: &[u8]) -> Option<Membership>,
+    pub read: fn(meta: &[u8]) -> Option<ClusterMembership>,
     /// Returns the metadata with the membership replaced. Its length stays the same.
-    pub write: fn(meta: &[u8], Membership) -> Bytes,
+    pub write: fn(meta: &[u8], ClusterMembership) -> Bytes,
 }

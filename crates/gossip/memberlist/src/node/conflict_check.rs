@@ -49,7 +49,7 @@ struct ConflictingRow {
 
 /// A suspect or dead report that takes effect unless the accused member refutes it in time.
 #[derive(Debug)]
-struct PendingCheck {
+struct PendingRefutation {
     incarnation: u32,
     /// The member that declared the death; `None` for a push/pull row, which only leads to a
     /// suspicion.
@@ -64,7 +64,7 @@ pub(super) struct ConflictChecks {
     /// holds a random sample of them.
     rows_seen: usize,
     sampled: Vec<ConflictingRow>,
-    pending: BTreeMap<String, PendingCheck>,
+    pending: BTreeMap<String, PendingRefutation>,
     /// Times of the latest returns of long-dead members with a newer incarnation.
     rejoins: VecDeque<Instant>,
 }
@@ -145,7 +145,7 @@ impl Node {
                 None => self.resend_suspect(now, &name),
                 Some(_) if self.conflict_checks.pending.contains_key(&name) => {}
                 Some(incarnation) => {
-                    let check = PendingCheck {
+                    let check = PendingRefutation {
                         incarnation,
                         declared_by: None,
                         until: now + self.config.probe_interval,
@@ -165,7 +165,7 @@ impl Node {
         match self.refutation_deadline(now, &dead) {
             Some(_) if is_pending => {}
             Some(until) if self.conflict_checks.has_capacity() => {
-                let check = PendingCheck {
+                let check = PendingRefutation {
                     incarnation: dead.incarnation,
                     declared_by: Some(dead.from),
                     until,
@@ -194,7 +194,7 @@ impl Node {
     }
 
     /// Sends the accused member a suspect message, and starts waiting for its refutation.
-    fn start_check(&mut self, name: String, check: PendingCheck) {
+    fn start_check(&mut self, name: String, check: PendingRefutation) {
         let entry = self.table.find(&name);
         let Some(entry) = entry.filter(|_| self.conflict_checks.has_capacity()) else {
             return;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::datagram::{COMPOUND_HEADER_BYTES, GossipTarget, PART_OVERHEAD_BYTES, USER_TYPE_BYTES};
-use super::queue::{Priority, transmit_limit};
+use super::queue::{BroadcastPriority, transmit_limit};
 use super::table::MemberEntry;
 use super::{Node, STREAM_USER_BYTES_MAX, StreamRequest, UserBroadcastKey, lazy_push};
 use crate::wire::limits::COMPOUND_PARTS_MAX;
@@ -46,12 +46,17 @@ impl Node {
     /// older one of that key that is still queued. The next gossip round is scheduled by the node's
     /// clock; see [`Node::advance_clock`].
     pub fn broadcast(&mut self, key: Option<String>, payload: Bytes) {
-        self.broadcast_with(key, payload, &Priority::default());
+        self.broadcast_with(key, payload, &BroadcastPriority::default());
     }
 
     /// Like [`Node::broadcast`], with a source and an urgency. When the queue exceeds the available
     /// bandwidth, sources take turns and urgent messages go first.
-    pub fn broadcast_with(&mut self, key: Option<String>, payload: Bytes, priority: &Priority) {
+    pub fn broadcast_with(
+        &mut self,
+        key: Option<String>,
+        payload: Bytes,
+        priority: &BroadcastPriority,
+    ) {
         if payload.is_empty() || self.is_detached {
             return;
         }

@@ -1,7 +1,7 @@
 //! Cluster identities: random IDs that keep clusters with the same name apart. Go memberlist has
 //! none, so one datagram to a reused address merges two clusters permanently.
 //!
-//! Each member announces its cluster's identity in its metadata, as a [`Membership`]. A node
+//! Each member announces its cluster's identity in its metadata, as a [`ClusterMembership`]. A node
 //! without a stored identity adopts the first one that it sees. If no member has one, the member
 //! with the lowest name generates it, once all its seeds have joined or a timeout has passed. Until
 //! then, groups that contact each other merge, so hosts may start in any order.
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::RngExt;
 
-use super::cluster_id::{ClusterId, Membership};
+use super::cluster_id::{ClusterId, ClusterMembership};
 use super::membership::Urgency;
 use super::table::MemberEntry;
 use super::timers::Timer;
@@ -37,7 +37,7 @@ const CLUSTER_SWITCH_DELAY: Duration = Duration::from_millis(300);
 #[derive(Debug, Default)]
 pub(super) struct ClusterIdentityState {
     /// This node's membership; `None` if cluster identities are disabled.
-    pub(super) own: Option<Membership>,
+    pub(super) own: Option<ClusterMembership>,
     /// Time until which this node waits for missing seeds ([`CLUSTER_FORMATION_TIMEOUT`]); `None`
     /// after a start with a stored identity.
     pub(super) forming_until: Option<Instant>,
@@ -55,7 +55,7 @@ impl Node {
         self.identity.own?.cluster
     }
 
-    pub(super) fn decode_membership(&self, meta: &[u8]) -> Option<Membership> {
+    pub(super) fn decode_membership(&self, meta: &[u8]) -> Option<ClusterMembership> {
         (self.config.membership?.read)(meta)
     }
 
@@ -75,7 +75,7 @@ impl Node {
     pub(super) fn postpone_cluster_id_creation(&mut self, now: Instant) {
         if self.identity.own.is_some_and(|own| own.cluster.is_none()) {
             self.timers
-                .arm(Timer::Founding, now + CLUSTER_ID_CREATION_DELAY);
+                .arm(Timer::CreateClusterId, now + CLUSTER_ID_CREATION_DELAY);
         }
     }
 
@@ -124,7 +124,7 @@ impl Node {
         });
         self.incarnation = self.incarnation.saturating_add(1);
         self.members_version += 1;
-        self.timers.cancel(&Timer::Founding);
+        self.timers.cancel(&Timer::CreateClusterId);
         self.announce_self(Urgency::Immediate);
     }
 

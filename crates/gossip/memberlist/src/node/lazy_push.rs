@@ -38,7 +38,7 @@ use crate::wire::message::Message;
 const LAZY_PUSH_MAGIC: u8 = 0xd2;
 const IHAVE: u8 = b'H';
 const IWANT: u8 = b'W';
-const HEADER_BYTES: usize = 2;
+const LAZY_PUSH_HEADER_BYTES: usize = 2;
 const MESSAGE_ID_BYTES: usize = size_of::<u32>();
 
 /// Maximum number of gossip rounds that advertise a message's ID. The count restarts when a member
@@ -385,12 +385,12 @@ impl Node {
             - COMPOUND_HEADER_BYTES
             - PART_OVERHEAD_BYTES
             - USER_TYPE_BYTES
-            - HEADER_BYTES;
+            - LAZY_PUSH_HEADER_BYTES;
         room / MESSAGE_ID_BYTES
     }
 
     fn encode_ids(&self, kind: u8, ids: &[u32]) -> Vec<u8> {
-        let mut content = Vec::with_capacity(HEADER_BYTES + ids.len() * MESSAGE_ID_BYTES);
+        let mut content = Vec::with_capacity(LAZY_PUSH_HEADER_BYTES + ids.len() * MESSAGE_ID_BYTES);
         content.extend([LAZY_PUSH_MAGIC, kind]);
         content.extend(ids.iter().flat_map(|message_id| message_id.to_le_bytes()));
         encode_message(&Message::User(content.into()), &self.config.cluster_name)

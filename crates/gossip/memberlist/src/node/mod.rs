@@ -75,13 +75,13 @@ use rand::{Rng, RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
 pub use self::admission::OtherClusterError;
-pub use self::cluster_id::{ClusterId, Membership, MembershipCodec};
+pub use self::cluster_id::{ClusterId, ClusterMembership, MembershipCodec};
 pub use self::config::{
     CLUSTER_NAME_BYTES_MAX, Config, ConfigError, META_BYTES_MAX, NAME_BYTES_MAX, Profile,
     STREAM_USER_BYTES_MAX,
 };
 pub use self::counters::Counters;
-pub use self::queue::Priority;
+pub use self::queue::BroadcastPriority;
 pub use self::rejoin::LostMember;
 #[cfg(feature = "sim")]
 pub use self::sim_inspect::TableRow;
@@ -501,7 +501,7 @@ impl Node {
             }
             Timer::Exchange(name) => self.exchange_with_tcp_only_member(now, &name),
             Timer::Rejoin => self.rejoin_tick(now),
-            Timer::Founding => self.try_create_cluster_id(now),
+            Timer::CreateClusterId => self.try_create_cluster_id(now),
             Timer::ClusterChoice => self.choose_cluster(now),
             Timer::JoinSeeds => self.join_missing_seeds(),
         }

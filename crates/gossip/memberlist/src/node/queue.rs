@@ -22,7 +22,7 @@ pub(super) fn transmit_limit(mult: u32, members: usize) -> u32 {
 
 /// Priority of an application's broadcast when the queue exceeds the available bandwidth.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Priority {
+pub struct BroadcastPriority {
     /// Origin of the message. Sources are served round-robin.
     pub source: String,
     /// Whether the message precedes non-urgent messages in the same round-robin slot.
@@ -102,7 +102,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         bytes: Bytes,
         message_id: u32,
         lazy_push_only: bool,
-        priority: &Priority,
+        priority: &BroadcastPriority,
     ) {
         self.remove(&key);
         let source = match self.sources.get_key_value(priority.source.as_str()) {
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn sources_take_turns_and_urgent_entries_precede_others() {
-        let priority = |source: &str, urgent| Priority {
+        let priority = |source: &str, urgent| BroadcastPriority {
             source: source.to_owned(),
             urgent,
             brief: None,

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
-use super::seed_choice::Seed;
+use super::seed_choice::SeedObservation;
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Node, StreamRequest};
@@ -69,7 +69,7 @@ struct FailedMember {
 /// The seeds and failed members through which lost parts of the cluster may be found again.
 #[derive(Debug, Default)]
 pub(super) struct RejoinState {
-    pub(super) seeds: BTreeMap<SocketAddr, Seed>,
+    pub(super) seeds: BTreeMap<SocketAddr, SeedObservation>,
     /// Lost members by name. None of them is a live member of the table.
     failed: BTreeMap<String, FailedMember>,
     /// Failed members pinged in the latest attempt, by sequence number.
@@ -91,7 +91,10 @@ impl RejoinState {
 
     /// Forgets everything but the addresses of the seeds.
     pub(super) fn forget_cluster(&mut self) {
-        let seeds = self.seeds.keys().map(|address| (*address, Seed::default()));
+        let seeds = self
+            .seeds
+            .keys()
+            .map(|address| (*address, SeedObservation::default()));
         *self = Self {
             seeds: seeds.collect(),
             ..Self::default()

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::cluster_id::{ClusterId, Membership};
+use super::cluster_id::{ClusterId, ClusterMembership};
 use super::table::MemberEntry;
 use super::timers::Timer;
 use super::{Member, Node, StreamRequest};
@@ -31,7 +31,7 @@ const SEED_REPLY_TTL: Duration = Duration::from_secs(3);
 
 /// What this node knows about the node at a seed address.
 #[derive(Debug, Default)]
-pub(super) struct Seed {
+pub(super) struct SeedObservation {
     /// The node's name, needed because it may advertise another address.
     name: Option<String>,
     /// Hash of the node's seed list in its last reply. `seeds_as_member` is the hash from when this
@@ -53,7 +53,7 @@ struct SeedVotes {
 
 impl Node {
     /// Returns the table entry of the live member at a seed's address.
-    fn seed_entry(&self, address: SocketAddr, seed: &Seed) -> Option<&MemberEntry> {
+    fn seed_entry(&self, address: SocketAddr, seed: &SeedObservation) -> Option<&MemberEntry> {
         let name = seed.name.as_ref().filter(|_| seed.elsewhere.is_none());
         let mut live = self.table.iter().filter(|entry| entry.is_live());
         live.find(|entry| entry.addr() == address || Some(&entry.name) == name)
@@ -175,7 +175,7 @@ impl Node {
     pub(super) fn rejoin_larger_cluster(
         &mut self,
         now: Instant,
-        joiner: Membership,
+        joiner: ClusterMembership,
         members: usize,
     ) {
         let own_address = SocketAddr::new(self.config.advertise, self.config.port());

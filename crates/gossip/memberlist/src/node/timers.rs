@@ -41,7 +41,7 @@ pub(super) enum Timer {
     /// Time to contact seeds and failed members again.
     Rejoin,
     /// Try to generate a cluster identity: there is none yet, and no member has joined for a while.
-    Founding,
+    CreateClusterId,
     /// Choose a cluster: a seed has replied from another one, and the other seeds have had time to
     /// reply.
     ClusterChoice,

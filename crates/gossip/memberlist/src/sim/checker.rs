@@ -45,7 +45,7 @@ const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
 
 /// Input that made a node act.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum StepTrigger {
     Datagram { from: SocketAddr },
     Exchange,
     Timeout,
@@ -98,7 +98,7 @@ struct NodeView {
     /// Number of address conflicts under examination before this step.
     conflicts: usize,
     /// Address of the host, while it runs.
-    home: Option<SocketAddr>,
+    running_addr: Option<SocketAddr>,
     transmits: u64,
     /// Whether any broadcast was queued before this step, and the deadline of the gossip timer.
     queued: bool,
@@ -157,7 +157,7 @@ impl Checker {
         }
         self.views[id] = NodeView {
             name: config.name.clone(),
-            home: Some(SocketAddr::new(config.advertise, config.port())),
+            running_addr: Some(SocketAddr::new(config.advertise, config.port())),
             ..NodeView::default()
         };
         self.running.insert(config.name.clone(), true);
@@ -167,7 +167,7 @@ impl Checker {
 
     pub(super) fn record_stop(&mut self, id: HostId) {
         if let Some(view) = self.views.get_mut(id) {
-            view.home = None;
+            view.running_addr = None;
             self.running.insert(view.name.clone(), false);
         }
     }
@@ -223,7 +223,7 @@ impl Checker {
         node: &Node,
         transmit: &Transmit,
         now: Duration,
-        step: Step,
+        step: StepTrigger,
         tally: &mut Tally,
     ) {
         let config = node.config();
@@ -243,7 +243,7 @@ impl Checker {
             return self.fail("P20 Go-peer safety", now, detail);
         }
         let is_contact = view.contacts.contains(&transmit.to)
-            || step == (Step::Datagram { from: transmit.to })
+            || step == (StepTrigger::Datagram { from: transmit.to })
             || node.rows().any(|row| row.addr == transmit.to)
             // Addresses in an address conflict may also be pinged.
             || node.is_disputed_addr(transmit.to);
@@ -252,7 +252,7 @@ impl Checker {
             return self.fail("P15 amplification", now, detail);
         }
         let relaying = node.relays_len() > view.relays;
-        let relayed = node.relays_len() < view.relays && step != Step::Timeout;
+        let relayed = node.relays_len() < view.relays && step != StepTrigger::Timeout;
         let probing = messages.iter().any(is_probe_message);
         let mut accusation_missing = false;
         tally.fullest_compounds += u64::from(messages.len() == COMPOUND_PARTS_MAX);
@@ -268,7 +268,7 @@ impl Checker {
                     // after this step. Otherwise the suspicion may have started after the ping was
                     // sent.
                     let before = view.rows.get(target);
-                    let doubted = step == Step::Timeout
+                    let doubted = step == StepTrigger::Timeout
                         && before.is_some_and(|seen| seen.state == NodeState::Suspect)
                         && node.rows().any(|row| {
                             row.name == target
@@ -289,7 +289,7 @@ impl Checker {
         }
         // Skip this on a network that corrupts datagrams: a corrupted name may share the real
         // node's address.
-        if step == Step::Timeout && !probing && !eager && !self.damaged {
+        if step == StepTrigger::Timeout && !probing && !eager && !self.damaged {
             // Count the datagram only if the receiver's state did not change in this step.
             // Otherwise the change may have happened after the gossip round.
             let state = node
@@ -337,10 +337,10 @@ impl Checker {
         node: &Node,
         local: Instant,
         now: Duration,
-        step: Step,
+        step: StepTrigger,
         tally: &mut Tally,
     ) {
-        if let Step::Datagram { from } = step {
+        if let StepTrigger::Datagram { from } = step {
             self.views[id].contacts.insert(from);
         }
         let problem = self
@@ -354,7 +354,12 @@ impl Checker {
         }
     }
 
-    fn check_bounds(&self, id: HostId, node: &Node, step: Step) -> Option<(&'static str, String)> {
+    fn check_bounds(
+        &self,
+        id: HostId,
+        node: &Node,
+        step: StepTrigger,
+    ) -> Option<(&'static str, String)> {
         let view = &self.views[id];
         let config = node.config();
         let (queued, rows) = (node.membership_queue_len(), node.rows_len());
@@ -381,12 +386,12 @@ impl Checker {
         // relayed pings, and pings to addresses with a name conflict.
         let probing = 1 + (config.indirect_checks + view.relays + view.conflicts) as u64;
         let (name, most) = match step {
-            Step::Datagram { .. } => (
+            StepTrigger::Datagram { .. } => (
                 "P15 amplification",
                 // The extra 2 allow a ping for a queued probe round and one for a new suspect.
                 REPLIES_PER_DATAGRAM_MAX + ended + repeated + checks + answered + moves + 2,
             ),
-            Step::Timeout => {
+            StepTrigger::Timeout => {
                 let gossip = config.gossip_messages * config.gossip_nodes;
                 let heartbeat = u64::from(config.watch_neighbour);
                 (
@@ -394,8 +399,8 @@ impl Checker {
                     gossip as u64 + probing + heartbeat + reminded + moves,
                 )
             }
-            Step::Exchange => ("P15 amplification", rows as u64),
-            Step::Api => return None,
+            StepTrigger::Exchange => ("P15 amplification", rows as u64),
+            StepTrigger::Api => return None,
         };
         let sent = view.transmits;
         (sent > most).then(|| {
@@ -465,7 +470,7 @@ impl Checker {
         id: HostId,
         node: &Node,
         local: Instant,
-        step: Step,
+        step: StepTrigger,
     ) -> Option<(&'static str, String)> {
         let view = &mut self.views[id];
         let (queued, at) = (has_queued_broadcasts(node), node.gossip_timer());
@@ -480,7 +485,7 @@ impl Checker {
         let idle = !queued && !view.queued && at.is_some();
         if !idle {
             view.idle_ticks = 0;
-        } else if step == Step::Timeout && at > view.gossip_at && view.gossip_at.is_some() {
+        } else if step == StepTrigger::Timeout && at > view.gossip_at && view.gossip_at.is_some() {
             // One such tick is allowed: a broadcast may have been queued and sent within the step.
             view.idle_ticks += 1;
         }
@@ -496,7 +501,7 @@ impl Checker {
         id: HostId,
         node: &Node,
         local: Instant,
-        step: Step,
+        step: StepTrigger,
         tally: &mut Tally,
     ) -> Option<(&'static str, String)> {
         let view = &self.views[id];
@@ -512,7 +517,7 @@ impl Checker {
         // peer ran that suspicion, so it is not this node's own verdict.
         let reported = |counters: &Counters| counters.deaths_applied - counters.deaths_declared;
         let is_own_verdict =
-            step == Step::Timeout && reported(node.counters()) == reported(&view.counters);
+            step == StepTrigger::Timeout && reported(node.counters()) == reported(&view.counters);
         let mut old = std::mem::take(&mut self.views[id].rows);
         let old_len = self.views[id].rows_len;
         let mut rows = BTreeMap::new();
@@ -571,7 +576,7 @@ impl Checker {
     /// Whether a host of this name runs at this address.
     fn runs_at(&self, name: &str, addr: SocketAddr) -> bool {
         let mut views = self.views.iter();
-        views.any(|view| view.name == name && view.home == Some(addr))
+        views.any(|view| view.name == name && view.running_addr == Some(addr))
     }
 
     /// Checks the change of a row about another member.
@@ -581,7 +586,7 @@ impl Checker {
         name: &str,
         before: Option<&ObservedRow>,
         new: &ObservedRow,
-        step: Step,
+        step: StepTrigger,
     ) -> Option<(&'static str, String)> {
         let was = before.map(|seen| (seen.state, seen.incarnation));
         let is = (new.state, new.incarnation);
@@ -617,7 +622,7 @@ impl Checker {
         match (is_live(seen.state), live) {
             (true, _) if moved && self.runs_at(name, seen.addr) => Some(("P19 takeover", change())),
             // A death known only from a state exchange is at most a suspicion.
-            (true, false) if step == Step::Exchange && new.state == NodeState::Dead => {
+            (true, false) if step == StepTrigger::Exchange && new.state == NodeState::Dead => {
                 Some(("P4 refutation", change()))
             }
             _ if new.incarnation < seen.incarnation && !moved => Some(("P8 incarnation", change())),

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 /// First byte of this format. No application state begins with it.
-const MAGIC: u8 = 0xb1;
+const TABLE_COMPARISON_MAGIC: u8 = 0xb1;
 
 /// What a message says about the sender's member table, in place of the table itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(super) enum TableComparison {
 impl TableComparison {
     /// Encodes this value in front of a state.
     pub(super) fn prepend_to(self, state: &[u8]) -> Bytes {
-        let mut out = vec![MAGIC];
+        let mut out = vec![TABLE_COMPARISON_MAGIC];
         match self {
             Self::Digest(digest) => {
                 out.push(b'd');
@@ -36,12 +36,12 @@ impl TableComparison {
     /// Decodes the value and the state behind it.
     pub(super) fn decode(bytes: &Bytes) -> Option<(Self, Bytes)> {
         match bytes.get(..2)? {
-            [MAGIC, b'd'] => {
+            [TABLE_COMPARISON_MAGIC, b'd'] => {
                 let digest = bytes.get(2..10)?.try_into().ok()?;
                 Some((Self::Digest(u64::from_le_bytes(digest)), bytes.slice(10..)))
             }
-            [MAGIC, b's'] => Some((Self::Same, bytes.slice(2..))),
-            [MAGIC, b'x'] => Some((Self::Differ, bytes.slice(2..))),
+            [TABLE_COMPARISON_MAGIC, b's'] => Some((Self::Same, bytes.slice(2..))),
+            [TABLE_COMPARISON_MAGIC, b'x'] => Some((Self::Differ, bytes.slice(2..))),
             _ => None,
         }
     }

@@ -12,7 +12,7 @@ use rand_pcg::Pcg64Mcg;
 use super::HostId;
 use super::application::Application;
 use super::catalogue::Catalogue;
-use super::checker::{Checker, Step};
+use super::checker::{Checker, StepTrigger};
 use super::clock::Clock;
 use super::faults::{Faults, Firewall, LinkFaults, Links};
 use super::host::{DATAGRAMS_BEFORE_TIMERS, Delivery, Host, Traffic};
@@ -43,9 +43,9 @@ pub struct Network<A = Catalogue> {
     sent: u64,
     pub(super) tally: Tally,
     pub(super) record_events: bool,
-    pub(super) measuring: bool,
+    pub(super) skips_table_encoding: bool,
     /// Whether hosts omit their tables from state exchanges while the digests match.
-    pub(super) brief: bool,
+    pub(super) omits_tables: bool,
     trace: u64,
     pub(super) checker: Option<Box<Checker>>,
 }
@@ -91,8 +91,8 @@ impl<A: Application> Network<A> {
             sent: 0,
             tally: Tally::default(),
             record_events: true,
-            measuring: false,
-            brief: false,
+            skips_table_encoding: false,
+            omits_tables: false,
             trace: 0xcbf2_9ce4_8422_2325,
             checker: None,
         }
@@ -150,7 +150,7 @@ impl<A: Application> Network<A> {
         let former = host.application.as_ref();
         host.application = former.map(|former| former.restarted(now));
         self.tally.restarts += u64::from(host.generation > 1);
-        self.step_node(id, Step::Api, |_, _| ());
+        self.step_node(id, StepTrigger::Api, |_, _| ());
         Ok(())
     }
 
@@ -216,7 +216,7 @@ impl<A: Application> Network<A> {
         let host = &mut self.hosts[id];
         host.busy_until = host.busy_until.min(self.now);
         host.frozen_until = host.frozen_until.min(self.now);
-        self.step_node(id, Step::Api, |_, _| ());
+        self.step_node(id, StepTrigger::Api, |_, _| ());
     }
 
     /// Sets a host's processing time per datagram to `handling`, and its inbox capacity to
@@ -314,21 +314,21 @@ impl<A: Application> Network<A> {
     /// Default no. Also sets [`Network::set_omit_tables`] to the same value. Intended for large
     /// clusters of one version and one cluster name, if the exchange itself is not measured.
     pub fn set_skip_table_encoding(&mut self, measuring: bool) {
-        self.measuring = measuring;
-        self.brief = measuring;
+        self.skips_table_encoding = measuring;
+        self.omits_tables = measuring;
     }
 
     /// Sets whether members omit their tables from state exchanges while the digests match, as
     /// Sidecar agents do. Default no; [`Network::set_skip_table_encoding`] also changes this
     /// setting.
     pub fn set_omit_tables(&mut self, brief: bool) {
-        self.brief = brief;
+        self.omits_tables = brief;
     }
 
     /// Makes host `id` add `seed` to its seeds and join it.
     pub fn join(&mut self, id: HostId, seed: HostId) {
         let to = self.hosts[seed].addr;
-        let joined = self.step_node(id, Step::Api, |node, now| node.add_seeds(now, &[to]));
+        let joined = self.step_node(id, StepTrigger::Api, |node, now| node.add_seeds(now, &[to]));
         if joined.is_some() {
             self.exchange(id, to, true, true);
         }
@@ -395,7 +395,7 @@ impl<A: Application> Network<A> {
         for request in act(application, local, node) {
             self.open_stream(id, request);
         }
-        self.step_node(id, Step::Api, |_, _| ());
+        self.step_node(id, StepTrigger::Api, |_, _| ());
     }
 
     /// Returns the traffic sent by a host so far.
@@ -409,7 +409,7 @@ impl<A: Application> Network<A> {
         id: HostId,
         act: impl FnOnce(&mut Node, Instant) -> T,
     ) -> Option<T> {
-        self.step_node(id, Step::Api, act)
+        self.step_node(id, StepTrigger::Api, act)
     }
 
     /// Sets the application state that the host sends in exchanges.
@@ -622,7 +622,7 @@ impl<A: Application> Network<A> {
             } else if due {
                 host.handled_since_timers = 0;
                 self.hash_into_trace(&[3, id as u64]);
-                self.step_node(id, Step::Timeout, Node::handle_timeout);
+                self.step_node(id, StepTrigger::Timeout, Node::handle_timeout);
                 self.run_application(id);
             } else {
                 break;
@@ -648,7 +648,7 @@ impl<A: Application> Network<A> {
             Delivery::Datagram { from, bytes } => {
                 self.tally.delivered += 1;
                 self.hash_into_trace(&[1, id as u64, u64::from(crc32fast::hash(&bytes))]);
-                let step = Step::Datagram { from };
+                let step = StepTrigger::Datagram { from };
                 let errors = self.step_node(id, step, |node, now| {
                     node.handle_datagram(now, from, &bytes)
                 });
@@ -665,7 +665,7 @@ impl<A: Application> Network<A> {
     pub(super) fn step_node<T>(
         &mut self,
         id: HostId,
-        step: Step,
+        step: StepTrigger,
         act: impl FnOnce(&mut Node, Instant) -> T,
     ) -> Option<T> {
         let host = &mut self.hosts[id];
@@ -687,7 +687,7 @@ impl<A: Application> Network<A> {
     }
 
     /// Carries out the outputs of a host's node.
-    fn process_outputs(&mut self, id: HostId, step: Step) {
+    fn process_outputs(&mut self, id: HostId, step: StepTrigger) {
         loop {
             let Some(node) = &mut self.hosts[id].node else {
                 return;

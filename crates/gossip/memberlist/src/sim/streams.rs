@@ -10,7 +10,7 @@ use rand::RngExt;
 
 use super::HostId;
 use super::application::Application;
-use super::checker::Step;
+use super::checker::StepTrigger;
 use super::digest_exchange::TableComparison;
 use super::host::{Delivery, ExchangeData, Host};
 use super::network::Network;
@@ -148,7 +148,7 @@ impl<A: Application> Network<A> {
             Some(state) => state,
             None => host.full_state(now, role, join),
         };
-        if self.measuring {
+        if self.skips_table_encoding {
             let rows = if is_brief {
                 Vec::new()
             } else {
@@ -190,7 +190,9 @@ impl<A: Application> Network<A> {
                         application.initial_state_without_table(now, &peer, members)
                     })
                     .or_else(|| {
-                        let tables = self.brief.then_some(TableComparison::Digest(members))?;
+                        let tables = self
+                            .omits_tables
+                            .then_some(TableComparison::Digest(members))?;
                         Some(tables.prepend_to(&host.full_state(now, role, false)))
                     })
             }
@@ -238,9 +240,10 @@ impl<A: Application> Network<A> {
                     return self.reply(id, from, generation, ExchangeData::default(), join);
                 }
                 if let DecodedExchange::Message(table) = &request
-                    && let Some(Err(refusal)) = self.step_node(id, Step::Exchange, |node, now| {
-                        node.admit_request(now, table)
-                    })
+                    && let Some(Err(refusal)) =
+                        self.step_node(id, StepTrigger::Exchange, |node, now| {
+                            node.admit_request(now, table)
+                        })
                 {
                     let reply = refusal
                         .reply
@@ -254,7 +257,7 @@ impl<A: Application> Network<A> {
                 let reply = self.encode_own_state(id, role, join).unwrap_or_default();
                 request.take_table_comparison();
                 // A rejected merge is invisible to the other side, as on a real connection.
-                self.step_node(id, Step::Exchange, |node, now| {
+                self.step_node(id, StepTrigger::Exchange, |node, now| {
                     let _ = request.merge(node, now, join);
                 });
                 let reply = if cut_reply { reply.truncated() } else { reply };
@@ -270,7 +273,7 @@ impl<A: Application> Network<A> {
                 let tables = reply
                     .as_mut()
                     .and_then(DecodedExchange::take_table_comparison);
-                let merged = self.step_node(id, Step::Exchange, |node, now| {
+                let merged = self.step_node(id, StepTrigger::Exchange, |node, now| {
                     if let Some(DecodedExchange::Message(table)) = &reply
                         && node.admit_reply(now, from, table).is_err()
                     {
@@ -289,7 +292,7 @@ impl<A: Application> Network<A> {
                 seq_no,
                 outcome,
             } if generation == self.hosts[id].generation => {
-                self.step_node(id, Step::Exchange, |node, _| {
+                self.step_node(id, StepTrigger::Exchange, |node, _| {
                     node.handle_tcp_ping(seq_no, outcome);
                 });
             }
@@ -299,7 +302,7 @@ impl<A: Application> Network<A> {
                 for request in wanted {
                     self.open_stream(id, request);
                 }
-                self.step_node(id, Step::Exchange, |_, _| ());
+                self.step_node(id, StepTrigger::Exchange, |_, _| ());
             }
             // Datagrams are handled elsewhere, and messages for an earlier generation are dropped.
             Delivery::Datagram { .. } | Delivery::Reply { .. } | Delivery::TcpPing { .. } => {}

@@ -90,7 +90,7 @@ pub enum SealError {
 
 /// Version of an envelope, its first byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Version {
+enum EnvelopeVersion {
     /// Plaintext padded to whole blocks. Accepted, but never written.
     Padded = 0,
     /// Plaintext without padding.
@@ -252,7 +252,7 @@ impl Envelope {
                     return Err(EncryptionProblem::TooLarge { bytes }.into());
                 }
                 if bytes < ENVELOPE_OVERHEAD_BYTES {
-                    return Err(too_short_error(bytes, Version::Bare).into());
+                    return Err(too_short_error(bytes, EnvelopeVersion::Bare).into());
                 }
                 Ok(Some(EnvelopeLength::Bytes(bytes)))
             }
@@ -322,7 +322,7 @@ fn stream_header(length: u32) -> [u8; STREAM_HEADER_BYTES] {
 
 fn encrypt_envelope(out: &mut Vec<u8>, key: &Key, nonce: &Nonce, aad: &[u8], message: &[u8]) {
     debug_assert!(!message.is_empty(), "Go peers crash on an empty plaintext");
-    out.push(Version::Bare as u8);
+    out.push(EnvelopeVersion::Bare as u8);
     out.extend_from_slice(nonce);
     let begin = out.len();
     out.extend_from_slice(message);
@@ -337,9 +337,9 @@ fn decrypt_envelope(
     aad: &[u8],
 ) -> Result<(Vec<u8>, Key), EncryptionProblem> {
     let version = match sealed.first() {
-        None => return Err(too_short_error(0, Version::Bare)),
-        Some(0) => Version::Padded,
-        Some(1) => Version::Bare,
+        None => return Err(too_short_error(0, EnvelopeVersion::Bare)),
+        Some(0) => EnvelopeVersion::Padded,
+        Some(1) => EnvelopeVersion::Bare,
         Some(&other) => return Err(EncryptionProblem::Version(other)),
     };
     let parts = sealed[1..]
@@ -348,7 +348,7 @@ fn decrypt_envelope(
     let Some((nonce, (ciphertext, tag))) = parts else {
         return Err(too_short_error(sealed.len(), version));
     };
-    if version == Version::Padded && ciphertext.len() < PADDING_BLOCK_BYTES {
+    if version == EnvelopeVersion::Padded && ciphertext.len() < PADDING_BLOCK_BYTES {
         return Err(too_short_error(sealed.len(), version));
     }
     let mut message = ciphertext.to_vec();
@@ -359,7 +359,7 @@ fn decrypt_envelope(
     let Some(key) = key else {
         return Err(EncryptionProblem::NoKey { keys: keys.len() });
     };
-    if version == Version::Padded {
+    if version == EnvelopeVersion::Padded {
         strip_padding(&mut message)?;
     }
     if message.is_empty() {
@@ -387,10 +387,10 @@ fn strip_padding(message: &mut Vec<u8>) -> Result<(), EncryptionProblem> {
     Ok(())
 }
 
-fn too_short_error(actual: usize, version: Version) -> EncryptionProblem {
+fn too_short_error(actual: usize, version: EnvelopeVersion) -> EncryptionProblem {
     let expected = match version {
-        Version::Bare => ENVELOPE_OVERHEAD_BYTES,
-        Version::Padded => ENVELOPE_OVERHEAD_BYTES + PADDING_BLOCK_BYTES,
+        EnvelopeVersion::Bare => ENVELOPE_OVERHEAD_BYTES,
+        EnvelopeVersion::Padded => ENVELOPE_OVERHEAD_BYTES + PADDING_BLOCK_BYTES,
     };
     EncryptionProblem::TooShort { actual, expected }
 }

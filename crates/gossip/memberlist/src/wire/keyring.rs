@@ -42,9 +42,9 @@ pub enum KeyringError {
 
 /// A secret key of 16, 24 or 32 bytes. Wiped from memory with its last copy, never printed.
 #[derive(Clone)]
-pub struct Key(Arc<Secret>);
+pub struct Key(Arc<KeyMaterial>);
 
-struct Secret {
+struct KeyMaterial {
     bytes: Zeroizing<Vec<u8>>,
     cipher: Cipher,
 }
@@ -71,7 +71,7 @@ impl Key {
             other => return Err(KeyringError::KeyLength(other)),
         };
         let bytes = Zeroizing::new(bytes.to_vec());
-        Ok(Self(Arc::new(Secret { bytes, cipher })))
+        Ok(Self(Arc::new(KeyMaterial { bytes, cipher })))
     }
 
     /// Returns the bytes, for storing the key or sending it encrypted. Wipe every copy.

@@ -9,14 +9,14 @@ use super::error::CompressionProblem;
 const LITERAL_BITS: u8 = 8;
 
 /// Bytes inflated between two checks of the limit.
-const CHUNK_BYTES: usize = 8 * 1024;
+const INFLATE_CHUNK_BYTES: usize = 8 * 1024;
 
 /// Decompresses `data`. `budget` is the maximum output in bytes. It is reduced by the bytes
 /// produced, also on failure. Bytes after the end code are ignored.
 pub(super) fn decompress(data: &[u8], budget: &mut usize) -> Result<Vec<u8>, CompressionProblem> {
     let max = *budget;
     let mut decoder = Decoder::new(BitOrder::Lsb, LITERAL_BITS);
-    let mut chunk = [0; CHUNK_BYTES];
+    let mut chunk = [0; INFLATE_CHUNK_BYTES];
     let mut output = Vec::new();
     let mut input = data;
     loop {

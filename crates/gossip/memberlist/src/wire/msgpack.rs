@@ -4,8 +4,8 @@
 //! | task | code | reason |
 //! | --- | --- | --- |
 //! | reading values | `rmp-serde` | It takes the old and the new forms and borrows from the input. Derived structs are not used: unlike Go they reject nil and repeated keys. |
-//! | finding the end of a structure on a stream | [`Scanner`] | `rmp-serde` cannot resume, so a slow sender would cause quadratic work. `rmp::decode::MessageLen` panics on extensions. |
-//! | writing | [`Writer`] | For strings `rmp` writes `str8` and `bin`, which the old specification lacks. |
+//! | finding the end of a structure on a stream | [`MsgpackScanner`] | `rmp-serde` cannot resume, so a slow sender would cause quadratic work. `rmp::decode::MessageLen` panics on extensions. |
+//! | writing | [`MsgpackWriter`] | For strings `rmp` writes `str8` and `bin`, which the old specification lacks. |
 //!
 //! Nothing is allocated from a declared length.
 
@@ -150,13 +150,13 @@ pub(super) enum ScanProgress {
 /// Finds the end of one structure without reading its values, and resumes where it stopped when
 /// more of the same input has arrived.
 #[derive(Debug)]
-pub(super) struct Scanner {
+pub(super) struct MsgpackScanner {
     at: usize,
     /// Number of remaining values for every open container.
     open: Vec<u64>,
 }
 
-impl Scanner {
+impl MsgpackScanner {
     /// Scans a structure that starts at `at`; the depth limit applies to its fields.
     pub(super) fn for_structure_at(at: usize) -> Self {
         let open = Vec::new();
@@ -242,9 +242,9 @@ fn size_layout(marker: u8) -> Result<(usize, u8, SizeUnit), MsgpackProblem> {
 /// Values are cut to the length that a `u32` can hold, so that a written length always matches the
 /// bytes after it; no value of the protocol comes near this length.
 #[derive(Debug)]
-pub(super) struct Writer<'a>(pub(super) &'a mut Vec<u8>);
+pub(super) struct MsgpackWriter<'a>(pub(super) &'a mut Vec<u8>);
 
-impl Writer<'_> {
+impl MsgpackWriter<'_> {
     /// Opens a structure of `fields` fields; all structures of the protocol have fewer than
     /// sixteen.
     pub(super) fn write_map_header(&mut self, fields: u8) -> &mut Self {

@@ -20,7 +20,7 @@ use super::{
     limits::{DECOMPRESSED_STREAM_BYTES_MAX, PUSH_NODE_BYTES_MIN, STREAM_BYTES_MAX},
     lzw,
     message::{PushPull, StreamMessage},
-    msgpack::{ScanProgress, Scanner},
+    msgpack::{MsgpackScanner, ScanProgress},
     packet, type_id,
 };
 
@@ -60,8 +60,8 @@ enum DecodeStage {
     Sealed(usize),
     /// The type byte of the plaintext message.
     Start,
-    Compressed(Scanner),
-    Message(Reader),
+    Compressed(MsgpackScanner),
+    Message(UncompressedReader),
     Ended,
 }
 
@@ -205,8 +205,10 @@ impl StreamDecoder {
                 DecodeStage::Start => {
                     self.stage = match self.buffer[0] {
                         type_id::LABEL => return Err(LabelProblem::Second.into()),
-                        type_id::COMPRESS => DecodeStage::Compressed(Scanner::for_structure_at(1)),
-                        type_id => DecodeStage::Message(Reader::new(type_id)?),
+                        type_id::COMPRESS => {
+                            DecodeStage::Compressed(MsgpackScanner::for_structure_at(1))
+                        }
+                        type_id => DecodeStage::Message(UncompressedReader::new(type_id)?),
                     };
                     continue;
                 }
@@ -258,7 +260,7 @@ impl StreamDecoder {
         let mut reader = match message.first() {
             None => return Err(WireError::EmptyMessage),
             Some(&type_id::COMPRESS) => return Err(WireError::Nesting),
-            Some(&type_id) => Reader::new(type_id)?,
+            Some(&type_id) => UncompressedReader::new(type_id)?,
         };
         reader.bytes_total = Some(message.len());
         match reader.read(&message, &self.filter, &mut self.entries)? {
@@ -278,7 +280,7 @@ fn too_large_error() -> WireError {
 }
 
 fn scan(
-    scanner: &mut Scanner,
+    scanner: &mut MsgpackScanner,
     input: &[u8],
     structure: &'static str,
 ) -> Result<ScanProgress, WireError> {
@@ -289,9 +291,9 @@ fn scan(
 
 /// Incremental reader for an uncompressed message.
 #[derive(Debug)]
-struct Reader {
+struct UncompressedReader {
     part: MessagePart,
-    scanner: Scanner,
+    scanner: MsgpackScanner,
     /// Start of the current part.
     at: usize,
     /// Length of the whole input, if known in advance.
@@ -321,14 +323,14 @@ enum ReadProgress {
     Needs(usize),
 }
 
-impl Reader {
+impl UncompressedReader {
     /// Creates a reader for a message of this type. Fails if the type is not allowed on a stream.
     fn new(type_id: u8) -> Result<Self, WireError> {
         match type_id {
             type_id::PING | type_id::ACK | type_id::PUSH_PULL | type_id::USER | type_id::ERROR => {
                 Ok(Self {
                     part: MessagePart::Head(type_id),
-                    scanner: Scanner::for_structure_at(1),
+                    scanner: MsgpackScanner::for_structure_at(1),
                     at: 1,
                     bytes_total: None,
                 })
@@ -382,7 +384,7 @@ impl Reader {
                     }
                     *left -= 1;
                     self.at = end;
-                    self.scanner = Scanner::for_structure_at(end);
+                    self.scanner = MsgpackScanner::for_structure_at(end);
                 }
                 MessagePart::Content { bytes, table } => {
                     let Some(content) = input[self.at..].get(..*bytes) else {
@@ -426,7 +428,7 @@ impl Reader {
                     let max = (total - self.at) / PUSH_NODE_BYTES_MIN;
                     body::check_length("Nodes", header.nodes as i64, max)?;
                 }
-                self.scanner = Scanner::for_structure_at(self.at);
+                self.scanner = MsgpackScanner::for_structure_at(self.at);
                 MessagePart::Entries {
                     left: header.nodes,
                     user_state_bytes: header.user_state_bytes,

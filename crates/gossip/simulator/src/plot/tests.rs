@@ -238,7 +238,7 @@ proptest! {
         report.traffic.truncate(2);
         for (sample, numbers) in report.traffic.iter_mut().zip(numbers[1..].chunks(4)) {
             sample.at_s = numbers[0];
-            sample.bytes_per_host_per_s = Load {
+            sample.bytes_per_host_per_s = LoadDistribution {
                 mean: numbers[1],
                 p99: numbers[2],
                 max: numbers[3],

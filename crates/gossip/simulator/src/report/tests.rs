@@ -24,7 +24,7 @@ pub(crate) fn sample() -> Report {
         let mean = 900.0 + 6_000.0 * (-at_s / 8.0).exp() + 150.0 * (at_s / 5.0).sin();
         TrafficSample {
             at_s,
-            bytes_per_host_per_s: Load {
+            bytes_per_host_per_s: LoadDistribution {
                 mean,
                 p99: mean * 2.2,
                 max: mean * (3.0 + (at_s * 1.7).sin()),
@@ -32,7 +32,7 @@ pub(crate) fn sample() -> Report {
         }
     });
     Report {
-        settings: Settings {
+        settings: RunSettings {
             hosts: 1_000,
             services_per_host: 10,
             network: NetworkProfile::Lan,
@@ -54,7 +54,7 @@ pub(crate) fn sample() -> Report {
         ],
         spread: recorder.spread(),
         traffic: traffic.collect(),
-        totals: Totals {
+        totals: RunTotals {
             datagrams: 1_234_567,
             bytes: 123_456_789,
             streams: 4_321,
@@ -199,7 +199,7 @@ fn sample_has_mean_and_nearest_rank_over_hosts() {
     let mut bytes: Vec<u64> = (1..=200).rev().collect();
     let second = Duration::from_secs(1);
     let sample = TrafficSample::from_window(second * 3, second * 2, &mut bytes).unwrap();
-    let load = Load {
+    let load = LoadDistribution {
         mean: 50.25,
         p99: 99.0,
         max: 100.0,
@@ -216,7 +216,7 @@ fn sample_has_mean_and_nearest_rank_over_hosts() {
 fn json_has_the_fields_in_order() {
     let mut report = sample();
     report.traffic.truncate(1);
-    report.traffic[0].bytes_per_host_per_s = Load {
+    report.traffic[0].bytes_per_host_per_s = LoadDistribution {
         mean: 1.0,
         p99: 2.5,
         max: 3.0,

@@ -13,7 +13,7 @@ use cluster_state::{
         Action, AttachmentContext, AttachmentMachine, Peer, ProbeCounts, TestPurpose, change_feed,
         source_selection::{SourceCandidate, SourceCandidates, SourceSelector},
     },
-    reachability::{REPORT_TIMEOUT, ReachReport, Tester},
+    reachability::{REPORT_TIMEOUT, ReachReport, ReachTester},
     sync::anti_entropy::{FeedPosition, MessageHeader},
 };
 use memberlist::{node::StreamRequest, sim::HostId};
@@ -117,7 +117,7 @@ impl Tasks {
             false => (CONNECT_TIMEOUT, Some("no answer".to_owned())),
         };
         let theirs = observe(machines, peer, true);
-        let tester = Tester::from_catalog(&theirs.catalog, &theirs.members);
+        let tester = ReachTester::from_catalog(&theirs.catalog, &theirs.members);
         let address = machines.network.addr(self.id);
         (delay, Some(ReachReport::new(address, error, Some(tester))))
     }

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{
     bridges::BRIDGE_DRIVER,
-    correction::{Correction, is_orchestrated},
+    correction::{ContainerCorrection, is_orchestrated},
     placement::has_override_file,
     run_command,
 };
@@ -18,7 +18,7 @@ const CLIENTS_MAX: usize = 32;
 
 /// Whether a container has a route to the bind address of services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GatewayPresence {
+pub enum RouteToBindAddress {
     Present,
     /// The container is only on internal networks (on newer Docker versions), or only has addresses
     /// of the other IP family.
@@ -53,7 +53,7 @@ pub struct ClientContainer {
 pub async fn client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
-    gateway: GatewayPresence,
+    gateway: RouteToBindAddress,
     timeout: Duration,
 ) -> Result<Vec<ClientContainer>, EngineError> {
     with_timeout(timeout, list_client_containers(endpoint, bind_ip, gateway)).await
@@ -62,7 +62,7 @@ pub async fn client_containers(
 async fn list_client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
-    gateway: GatewayPresence,
+    gateway: RouteToBindAddress,
 ) -> Result<Vec<ClientContainer>, EngineError> {
     let mut client = DockerClient::new(endpoint.clone(), Resolver::default());
     client.negotiate_api_version().await?;
@@ -76,7 +76,7 @@ async fn list_client_containers(
         container.is_running()
             && container.addresses().next().is_some()
             && container.networks().all(|(name, _)| bridges.contains(name))
-            && container.has_route_to(bind_ip) == (gateway == GatewayPresence::Present)
+            && container.has_route_to(bind_ip) == (gateway == RouteToBindAddress::Present)
     };
     let listed = client.list_containers().await?.containers;
     let mut clients = Vec::new();
@@ -119,6 +119,6 @@ impl ClientContainer {
         let settings = old.get_mut("HostConfig")?.as_object_mut()?;
         settings.insert("Dns".to_owned(), json!(servers));
         settings.extend(network.map(|network| ("NetworkMode".to_owned(), json!(network))));
-        run_command::recreate_command(&old, &image, &Correction::default(), None).ok()
+        run_command::recreate_command(&old, &image, &ContainerCorrection::default(), None).ok()
     }
 }

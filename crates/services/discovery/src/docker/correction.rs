@@ -38,14 +38,14 @@ pub(super) fn is_orchestrated(container: &Container) -> bool {
 
 /// The label and port changes that fix one container.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Correction {
+pub(super) struct ContainerCorrection {
     /// New values of labels; `None` for those to remove.
     pub(super) labels: BTreeMap<String, Option<String>>,
     /// Values of additional `-p` options, by the port in the container.
     pub(super) ports: BTreeMap<u16, String>,
 }
 
-impl Correction {
+impl ContainerCorrection {
     /// Computes the fixes for a container, starting with the `initial` edits. `health` is the
     /// result of its Docker health check.
     pub(super) fn for_container(
@@ -122,7 +122,7 @@ impl Correction {
 }
 
 /// Describes the changes in words, to complete a sentence about the container.
-impl fmt::Display for Correction {
+impl fmt::Display for ContainerCorrection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let labels = self.labels.iter().map(|(label, value)| match value {
             Some(value) => format!("with the label {}", quoted_label_assignment(label, value)),

@@ -67,12 +67,12 @@ use tokio_util::sync::CancellationToken;
 use self::watcher::DockerWatcher;
 pub use self::{
     bridges::{BridgeNetworks, bridge_networks},
-    clients::{ClientContainer, GatewayPresence, client_containers},
+    clients::{ClientContainer, RouteToBindAddress, client_containers},
     diagnose::{ContainerDiagnosis, diagnose_containers},
     labels::LabelRules,
     names::ServiceNaming,
 };
-use super::{SourceSender, Sources};
+use super::{DiscoveryStatus, SourceSender};
 
 /// Settings for the discovery of containers.
 #[derive(Debug, Clone)]
@@ -92,7 +92,7 @@ pub struct DockerConfig {
     /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
     pub has_gossip_key: bool,
     /// Publishes the Docker source's status, and the index of calling containers.
-    pub sources_tx: watch::Sender<Sources>,
+    pub sources_tx: watch::Sender<DiscoveryStatus>,
     /// Publishes the host ports that containers use, and the containers with private ports.
     pub host_tx: watch::Sender<LocalHost>,
 }
@@ -124,8 +124,8 @@ pub async fn run(
         published::watch_published_ports(client, config.host_tx.clone(), config.sources_tx.clone());
     let mut watcher = DockerWatcher::new(config, resolver, events);
     tokio::select! {
-        // Poll `published` first: it must set `awaits_published` before the watcher ends the wait
-        // for this source.
+        // Poll `published` first: it must set `awaits_published_ports` before the watcher ends the
+        // wait for this source.
         biased;
         () = shutdown.cancelled() => {}
         () = published => {}

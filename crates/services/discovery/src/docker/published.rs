@@ -23,7 +23,7 @@ use docker::{DockerClient, EngineError, EventAction, PortBinding};
 use tokio::{sync::watch, time::timeout};
 
 use super::labels::HOST_NETWORK;
-use crate::Sources;
+use crate::DiscoveryStatus;
 
 /// How long to wait for the inspection of a new container. Docker only takes longer while it is
 /// starting the container.
@@ -37,7 +37,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) async fn watch_published_ports(
     mut client: DockerClient,
     host_tx: watch::Sender<LocalHost>,
-    sources_tx: watch::Sender<Sources>,
+    sources_tx: watch::Sender<DiscoveryStatus>,
 ) {
     let mut ports = PublishedPorts {
         host_tx,
@@ -46,7 +46,7 @@ pub(super) async fn watch_published_ports(
     };
     ports
         .host_tx
-        .send_modify(|host| host.awaits_published = true);
+        .send_modify(|host| host.awaits_published_ports = true);
     loop {
         let Err(error) = ports.follow_events(&mut client).await;
         tracing::debug!(%error, "cannot follow the ports of containers");
@@ -57,7 +57,7 @@ pub(super) async fn watch_published_ports(
 
 struct PublishedPorts {
     host_tx: watch::Sender<LocalHost>,
-    sources_tx: watch::Sender<Sources>,
+    sources_tx: watch::Sender<DiscoveryStatus>,
     /// Each container's network settings, by full ID.
     containers: BTreeMap<String, NetworkSettings>,
 }
@@ -125,7 +125,7 @@ impl PublishedPorts {
 
     fn unblock_initial_routes(&self) {
         self.host_tx
-            .send_if_modified(|host| std::mem::take(&mut host.awaits_published));
+            .send_if_modified(|host| std::mem::take(&mut host.awaits_published_ports));
     }
 
     fn publish(&self, is_local: bool) {

@@ -10,10 +10,10 @@ use problem::shell_quote;
 use serde_json::Value;
 use sys::text::invisible;
 
-use super::{correction::Correction, labels};
+use super::{correction::ContainerCorrection, labels};
 
 /// Maximum length of the command line, in bytes.
-const LINE_BYTES_MAX: usize = 8 * 1024;
+const COMMAND_BYTES_MAX: usize = 8 * 1024;
 /// Maps the JSON pointer of a setting to its `docker run` option. `{}` stands for the value, or for
 /// each element of a list.
 const RUN_OPTIONS_BY_SETTING: [(&str, &str); 24] = [
@@ -65,7 +65,7 @@ const SECRET_MARKERS: [&str; 6] = ["pass", "secret", "token", "key", "auth", "cr
 pub(super) fn recreate_command(
     old: &Value,
     image: &Value,
-    correction: &Correction,
+    correction: &ContainerCorrection,
     name_label: Option<&str>,
 ) -> Result<String, String> {
     let mut line = RunCommand {
@@ -87,7 +87,7 @@ pub(super) fn recreate_command(
         line.words.join(" ")
     );
     let id = line.id;
-    if run.len() > LINE_BYTES_MAX || run.contains(char::is_control) {
+    if run.len() > COMMAND_BYTES_MAX || run.contains(char::is_control) {
         return Err("Labels".to_owned());
     } else if !line.needs_old {
         return Ok(format!("docker rm -f {name} && {run}"));
@@ -173,7 +173,7 @@ impl<'a> RunCommand<'a> {
         Ok(())
     }
 
-    fn add_ports(&mut self, correction: &Correction) {
+    fn add_ports(&mut self, correction: &ContainerCorrection) {
         let bindings = &self.old["HostConfig"]["PortBindings"];
         let mut ports: Vec<String> = correction.ports.values().cloned().collect();
         for (port, _) in self.non_image_entries("ExposedPorts") {
@@ -202,7 +202,7 @@ impl<'a> RunCommand<'a> {
 
     fn add_labels(
         &mut self,
-        correction: &Correction,
+        correction: &ContainerCorrection,
         name_label: Option<&str>,
     ) -> Result<(), String> {
         let is_kept = |label: &str| !correction.labels.contains_key(invisible::trim(label));

@@ -61,7 +61,7 @@ impl StandInCallers {
             return false;
         }
         let commands = sys::task::run_blocking_work(|| command_lines("docker")).await;
-        has_callers(&stopped_by(&commands, &running), service)
+        has_callers(&containers_stopped_by(&commands, &running), service)
             || self.client().ping(PING_TIMEOUT).await.is_err()
     }
 
@@ -85,7 +85,7 @@ impl StandInCallers {
             match events.next().await?.action {
                 // Keep the stream open on errors: the daemon may have begun to shut down.
                 EventAction::Started(id) => {
-                    if let Ok(listing) = client.list_one(&id).await {
+                    if let Ok(listing) = client.list_running_by_id(&id).await {
                         self.add_containers(&listing.containers);
                     }
                 }
@@ -124,7 +124,10 @@ impl StandInCallers {
 }
 
 /// The containers that these `docker` commands stop.
-fn stopped_by(commands: &[Vec<String>], all: &[RunningContainer]) -> Vec<RunningContainer> {
+fn containers_stopped_by(
+    commands: &[Vec<String>],
+    all: &[RunningContainer],
+) -> Vec<RunningContainer> {
     let is_named = |container: &&RunningContainer| {
         let mut targets = commands
             .iter()

@@ -94,7 +94,7 @@ pub(super) struct DockerWatcher {
     compose_projects: ComposeProjects,
     placements_state: PlacementsState,
     /// Deadline for the inspections needed to suggest fixes.
-    describe_until: Instant,
+    inspect_deadline: Instant,
     /// Instances that were announced and not withdrawn, by short ID.
     announced: BTreeMap<String, Instance>,
     tracked: TrackedContainers,
@@ -135,7 +135,7 @@ impl DockerWatcher {
             projects: Reporter::default(),
             compose_projects: ComposeProjects::default(),
             placements_state: PlacementsState::Due,
-            describe_until: now,
+            inspect_deadline: now,
             config,
             events_tx,
             announced: BTreeMap::new(),
@@ -248,7 +248,7 @@ impl DockerWatcher {
         self.report.mark_following(self.announced.len());
         self.listed_at = Some(Instant::now());
         self.replay_until = since.map(|_| Instant::now() + REPLAY_WINDOW);
-        self.client.read_settings().await?;
+        self.client.refresh_daemon_settings().await?;
         let mut seen_at = Instant::now();
         loop {
             tokio::select! {
@@ -288,10 +288,10 @@ impl DockerWatcher {
         self.record_lease_times(&event);
         let now = Instant::now();
         match event.action {
-            // Call `note_start` first: it reads how the previous run exited, which `on_start`
-            // resets.
+            // Call `detect_policy_restart` first: it reads how the previous run exited, which
+            // `on_start` resets.
             EventAction::Started(id) => {
-                self.note_start(&id).await;
+                self.detect_policy_restart(&id).await;
                 self.tracked.entry(&id).on_start();
                 self.refresh_container(&id).await?;
                 self.refresh_network_users(&id).await?;
@@ -357,7 +357,7 @@ impl DockerWatcher {
             EventAction::OutOfMemory(id) => self.note_out_of_memory(&id).await?,
             // Resync immediately: a deploy is waiting for its new placement to take effect.
             EventAction::PlacementChanged => self.resync_at = now,
-            EventAction::Reloaded => self.client.read_settings().await?,
+            EventAction::Reloaded => self.client.refresh_daemon_settings().await?,
             EventAction::Network(_) | EventAction::Created { .. } | EventAction::Other => {}
             EventAction::Unreadable(reason) => {
                 tracing::debug!(%reason, "unreadable docker event");
@@ -495,7 +495,7 @@ impl DockerWatcher {
             .apply_listing(containers.iter().chain(&stopped));
         self.placements_state = PlacementsState::Due;
         self.read_placements().await;
-        self.describe_until = self.latest_listing + INSPECT_BUDGET;
+        self.inspect_deadline = self.latest_listing + INSPECT_BUDGET;
         self.networks.clear();
         let mut instances = Vec::new();
         for container in &containers {
@@ -576,7 +576,7 @@ impl DockerWatcher {
     /// Fetches one container and announces its current state, or schedules a full listing if that
     /// fails.
     async fn announce_container(&mut self, id: &str) -> Result<(), SessionEnd> {
-        let listing = match self.client.list_one(id).await {
+        let listing = match self.client.list_running_by_id(id).await {
             Ok(listing) => listing,
             Err(error) => {
                 tracing::debug!(container = short_id(id), %error, "cannot inspect a container");
@@ -599,7 +599,7 @@ impl DockerWatcher {
         if let Some(container) = container {
             self.note_compose_container(container).await;
         }
-        self.describe_until = Instant::now() + INSPECT_BUDGET;
+        self.inspect_deadline = Instant::now() + INSPECT_BUDGET;
         let instance = match container {
             Some(container) => self.map_container(container, &[]).await,
             None => None,

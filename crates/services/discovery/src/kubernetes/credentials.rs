@@ -24,13 +24,13 @@ pub(super) struct ClusterCredentials {
     /// Prefix of all request paths, without a trailing slash.
     pub(super) path: String,
     /// TLS settings; `None` for plain HTTP.
-    pub(super) tls: Option<Tls>,
+    pub(super) tls: Option<TlsSettings>,
     /// Credentials, as headers of each request.
     pub(super) headers: HeaderMap,
 }
 
 /// Trusted certificates, and the name for which the server's certificate must be valid.
-pub(super) struct Tls {
+pub(super) struct TlsSettings {
     pub(super) config: Arc<ClientConfig>,
     pub(super) name: ServerName<'static>,
 }
@@ -56,7 +56,7 @@ pub(super) fn build_tls_settings(
     trusted: Vec<CertificateDer<'static>>,
     identity: Option<ClientCertificate>,
     name: &str,
-) -> Result<Tls, String> {
+) -> Result<TlsSettings, String> {
     let config = trusted_certs::client_config(trusted, NameCheck::Alternative);
     let config = config.map_err(|error| format!("certificate authority: {error}"))?;
     let config = match identity {
@@ -64,7 +64,7 @@ pub(super) fn build_tls_settings(
         Some((chain, key)) => client_cert::with_client_cert(config, chain, key)
             .map_err(|error| format!("client-certificate with client-key: {error}"))?,
     };
-    Ok(Tls {
+    Ok(TlsSettings {
         config: Arc::new(config),
         name: ServerName::try_from(name.to_owned())
             .map_err(|_| "server: its host, or tls-server-name, is not a valid name")?,

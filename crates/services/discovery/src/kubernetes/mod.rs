@@ -49,10 +49,10 @@ use self::{
     objects::{DISCOVER_LABEL, KubeService, KubernetesObject, NAME_LABEL, Node, Pod},
     reflector::{Reflector, ReflectorEvent},
     store::{KubernetesStore, StoreUpdate, TERMINATING_NOTICE},
-    transport::Connector,
-    watch::{Event, ObjectSelection},
+    transport::ApiConnector,
+    watch::{ObjectEvent, ObjectSelection},
 };
-use super::{SourceEvent, SourceName, SourceSender, Sources, status::StatusReporter};
+use super::{DiscoveryStatus, SourceEvent, SourceName, SourceSender, status::StatusReporter};
 use net::{connector::Dialer, resolver::Resolver};
 use sys::task::sleep_until_some;
 
@@ -78,7 +78,7 @@ pub struct KubernetesConfig {
 pub async fn run(
     config: KubernetesConfig,
     node: String,
-    sources_tx: Sender<Sources>,
+    sources_tx: Sender<DiscoveryStatus>,
     resolver: Resolver,
     events_tx: SourceSender,
     shutdown: CancellationToken,
@@ -139,7 +139,7 @@ struct Reflectors {
 
 impl Reflectors {
     fn new(config: KubernetesConfig, node: &str, resolver: Resolver) -> Self {
-        let connector = Connector {
+        let connector = ApiConnector {
             credential_cache: Arc::new(CredentialCache::new(config.access)),
             dialer: Dialer::new(resolver),
             timeout: config.timeout,
@@ -214,7 +214,7 @@ impl KubernetesSource {
     async fn handle_reflector_event<T: KubernetesObject>(
         &mut self,
         event: ReflectorEvent<T>,
-        apply: impl FnOnce(&mut KubernetesStore, Event<T>) -> StoreUpdate,
+        apply: impl FnOnce(&mut KubernetesStore, ObjectEvent<T>) -> StoreUpdate,
     ) -> Result<(), ReceiverClosed> {
         match event {
             ReflectorEvent::Event(event) => {

@@ -31,21 +31,21 @@ pub(super) trait KubernetesObject:
 
 /// A Kubernetes object, together with its key.
 #[derive(Debug, Clone)]
-pub(super) struct Object<T> {
+pub(super) struct KeyedObject<T> {
     /// Unique key among the objects of its kind.
     pub(super) key: String,
     /// The object's fields that discovery needs.
     pub(super) value: T,
 }
 
-impl<T: KubernetesObject> Object<T> {
+impl<T: KubernetesObject> KeyedObject<T> {
     pub(super) fn read(object: &Value) -> Self {
         let (key, value) = T::read(object);
         Self { key, value }
     }
 }
 
-impl<'de, T: KubernetesObject> Deserialize<'de> for Object<T> {
+impl<'de, T: KubernetesObject> Deserialize<'de> for KeyedObject<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Value::deserialize(deserializer).map(|json| Self::read(&json))
     }
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     fn read<T: KubernetesObject>(object: Value) -> (String, T) {
-        let object: Object<T> = serde_json::from_value(object).unwrap();
+        let object: KeyedObject<T> = serde_json::from_value(object).unwrap();
         (object.key, object.value)
     }
 

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     objects::KubernetesObject,
-    transport::{ApiError, ApiResponse, Connector, Transport},
-    watch::{Event, ListWatch, ObjectSelection, WATCH_TIMEOUT_SECONDS, WatchError},
+    transport::{ApiConnector, ApiError, ApiResponse, Transport},
+    watch::{ListWatch, ObjectEvent, ObjectSelection, WATCH_TIMEOUT_SECONDS, WatchError},
 };
 use sys::backoff::{Backoff, jittered};
 
@@ -31,7 +31,7 @@ const RELIST_INTERVAL: Duration = Duration::from_secs(600);
 /// An event from the watch loop: an object change, or a change in the state of the watch.
 pub(super) enum ReflectorEvent<T> {
     /// An object was listed, changed or deleted, or a listing began or ended.
-    Event(Event<T>),
+    Event(ObjectEvent<T>),
     /// The watch has started: from now on every change is reported.
     Watching,
     /// The server no longer has all changes, so the objects are listed again.
@@ -51,7 +51,7 @@ pub(super) struct Reflector<T> {
 }
 
 impl<T: KubernetesObject> Reflector<T> {
-    pub(super) fn new(connector: &Connector, selection: ObjectSelection) -> Self {
+    pub(super) fn new(connector: &ApiConnector, selection: ObjectSelection) -> Self {
         let task = ReflectorTask::new(connector.clone(), selection);
         Self {
             next: Box::pin(task.next()),
@@ -66,7 +66,7 @@ impl<T: KubernetesObject> Reflector<T> {
     }
 
     /// Waits for the next object event. Fails with the problem if the watch is lost. Cancel safe.
-    pub(super) async fn next_change(&mut self) -> Result<Event<T>, Problem> {
+    pub(super) async fn next_change(&mut self) -> Result<ObjectEvent<T>, Problem> {
         loop {
             match self.next().await {
                 ReflectorEvent::Event(event) => return Ok(event),
@@ -108,7 +108,7 @@ struct ReflectorTask<T> {
 }
 
 impl<T: KubernetesObject> ReflectorTask<T> {
-    fn new(connector: Connector, selection: ObjectSelection) -> Self {
+    fn new(connector: ApiConnector, selection: ObjectSelection) -> Self {
         Self {
             outage: Problem::failed(
                 "pods",
@@ -288,7 +288,7 @@ mod tests {
     use net::{connector::Dialer, resolver::Resolver};
 
     fn task() -> ReflectorTask<Node> {
-        let connector = Connector {
+        let connector = ApiConnector {
             credential_cache: Arc::new(CredentialCache::new(ApiAccess::Kubeconfig("none".into()))),
             dialer: Dialer::new(Resolver::default()),
             timeout: Duration::from_secs(10),

@@ -13,7 +13,7 @@ use super::{
     objects::{
         DISCOVER_LABEL, KubeService, KubernetesObject, MODE_LABEL, NAME_LABEL, Node, Pod, PodState,
     },
-    watch::Event,
+    watch::ObjectEvent,
 };
 use crate::{CheckSpec, EngineHealth, Instance, SourceEvent, find_forbidden_char, parse_bool};
 
@@ -70,7 +70,7 @@ impl KubernetesStore {
     }
 
     /// Applies an event of a pod.
-    pub(super) fn apply_pod(&mut self, event: Event<Pod>) -> StoreUpdate {
+    pub(super) fn apply_pod(&mut self, event: ObjectEvent<Pod>) -> StoreUpdate {
         match self.pods.apply(event) {
             ObjectChange::Nothing => StoreUpdate::default(),
             _ if !self.is_synced() => StoreUpdate::default(),
@@ -80,7 +80,7 @@ impl KubernetesStore {
     }
 
     /// Applies an event of a Service.
-    pub(super) fn apply_service(&mut self, event: Event<KubeService>) -> StoreUpdate {
+    pub(super) fn apply_service(&mut self, event: ObjectEvent<KubeService>) -> StoreUpdate {
         match self.services.apply(event) {
             ObjectChange::Nothing => StoreUpdate::default(),
             ObjectChange::One(..) | ObjectChange::All => self.relist(),
@@ -88,7 +88,7 @@ impl KubernetesStore {
     }
 
     /// Applies an event of a node.
-    pub(super) fn apply_node(&mut self, event: Event<Node>) -> StoreUpdate {
+    pub(super) fn apply_node(&mut self, event: ObjectEvent<Node>) -> StoreUpdate {
         match self.nodes.apply(event) {
             ObjectChange::Nothing => StoreUpdate::default(),
             ObjectChange::One(..) | ObjectChange::All => self.relist(),
@@ -357,15 +357,15 @@ impl<T: KubernetesObject> ObjectStore<T> {
         }
     }
 
-    fn apply(&mut self, event: Event<T>) -> ObjectChange<T> {
+    fn apply(&mut self, event: ObjectEvent<T>) -> ObjectChange<T> {
         match event {
-            Event::Init => self.pending.clear(),
-            Event::InitApply(object) => {
+            ObjectEvent::Init => self.pending.clear(),
+            ObjectEvent::InitApply(object) => {
                 if self.pending.len() < OBJECTS_MAX {
                     self.pending.insert(object.key, object.value);
                 }
             }
-            Event::InitDone => {
+            ObjectEvent::InitDone => {
                 let listed = std::mem::take(&mut self.pending);
                 let was_listed = std::mem::replace(&mut self.is_listed, true);
                 if !was_listed || listed != self.current {
@@ -373,7 +373,7 @@ impl<T: KubernetesObject> ObjectStore<T> {
                     return ObjectChange::All;
                 }
             }
-            Event::Apply(object) => {
+            ObjectEvent::Apply(object) => {
                 let is_new = !self.current.contains_key(&object.key);
                 if is_new && self.current.len() >= OBJECTS_MAX {
                     return ObjectChange::Nothing;
@@ -383,7 +383,7 @@ impl<T: KubernetesObject> ObjectStore<T> {
                     return ObjectChange::One(before, object.key);
                 }
             }
-            Event::Delete(object) => {
+            ObjectEvent::Delete(object) => {
                 if let Some(before) = self.current.remove(&object.key) {
                     return ObjectChange::One(Some(before), object.key);
                 }

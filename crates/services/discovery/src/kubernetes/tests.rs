@@ -164,10 +164,10 @@ proptest! {
         }
         let text = value.to_string();
         let mut store = KubernetesStore::new(None);
-        let pod: objects::Object<Pod> = serde_json::from_str(&text).unwrap();
-        let service: objects::Object<KubeService> = serde_json::from_str(&text).unwrap();
-        let node: objects::Object<Node> = serde_json::from_str(&text).unwrap();
-        use Event::{Apply, InitDone};
+        let pod: objects::KeyedObject<Pod> = serde_json::from_str(&text).unwrap();
+        let service: objects::KeyedObject<KubeService> = serde_json::from_str(&text).unwrap();
+        let node: objects::KeyedObject<Node> = serde_json::from_str(&text).unwrap();
+        use ObjectEvent::{Apply, InitDone};
         store.apply_pod(InitDone);
         store.apply_service(InitDone);
         store.apply_node(InitDone);

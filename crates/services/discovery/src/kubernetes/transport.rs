@@ -58,7 +58,7 @@ pub(super) enum ApiError {
 
 /// The credentials, dialer and timeout for connecting to the API server; cheap to clone.
 #[derive(Clone)]
-pub(super) struct Connector {
+pub(super) struct ApiConnector {
     pub(super) credential_cache: Arc<CredentialCache>,
     pub(super) dialer: Dialer,
     /// Timeout for each step: connecting, receiving the response headers, and each chunk of a page.
@@ -67,14 +67,14 @@ pub(super) struct Connector {
 
 /// Connection to the API server.
 pub(super) struct Transport {
-    connector: Connector,
+    connector: ApiConnector,
     /// The idle connection, for the next request with the same credentials.
     idle: Option<(Arc<ClusterCredentials>, HttpConnection)>,
     next_watch: Instant,
 }
 
 impl Transport {
-    pub(super) fn new(connector: Connector) -> Self {
+    pub(super) fn new(connector: ApiConnector) -> Self {
         Self {
             connector,
             idle: None,

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::objects::{KubernetesObject, Object};
+use super::objects::{KeyedObject, KubernetesObject};
 use net::lines::{Line, LineBuffer};
 use net::percent_encoded;
 
@@ -49,17 +49,17 @@ pub(super) struct ApiRequest {
 
 /// A change to the watched objects, or a step of their listing.
 #[derive(Debug)]
-pub(super) enum Event<T> {
+pub(super) enum ObjectEvent<T> {
     /// A listing begins.
     Init,
     /// An object of the listing.
-    InitApply(Object<T>),
+    InitApply(KeyedObject<T>),
     /// The listing is complete: objects that were not listed do not exist.
     InitDone,
     /// An object is new, or has changed.
-    Apply(Object<T>),
+    Apply(KeyedObject<T>),
     /// An object is gone.
-    Delete(Object<T>),
+    Delete(KeyedObject<T>),
 }
 
 /// An error response, or one that cannot be used.
@@ -99,7 +99,7 @@ pub(super) struct ListWatch<T> {
     position: ListPosition,
     /// Splits the current watch's response into lines.
     lines: LineBuffer,
-    events: VecDeque<Event<T>>,
+    events: VecDeque<ObjectEvent<T>>,
 }
 
 impl<T: KubernetesObject> ListWatch<T> {
@@ -116,7 +116,7 @@ impl<T: KubernetesObject> ListWatch<T> {
     }
 
     /// Takes the next event from the responses. Drain all events before the next request.
-    pub(super) fn pop_event(&mut self) -> Option<Event<T>> {
+    pub(super) fn pop_event(&mut self) -> Option<ObjectEvent<T>> {
         self.events.pop_front()
     }
 
@@ -165,16 +165,16 @@ impl<T: KubernetesObject> ListWatch<T> {
         let position = std::mem::replace(&mut self.position, ListPosition::Start);
         let Page { metadata, items } = serde_json::from_slice(body)?;
         if !matches!(position, ListPosition::Page(_)) {
-            self.events.push_back(Event::Init);
+            self.events.push_back(ObjectEvent::Init);
         }
         let items = items.into_iter().flatten();
-        self.events.extend(items.map(Event::InitApply));
+        self.events.extend(items.map(ObjectEvent::InitApply));
         let token = metadata.token.filter(|token| !token.is_empty());
         let version = metadata.version.filter(|version| !version.is_empty());
         self.position = match (token, version) {
             (Some(token), _) => ListPosition::Page(token),
             (None, Some(version)) => {
-                self.events.push_back(Event::InitDone);
+                self.events.push_back(ObjectEvent::InitDone);
                 ListPosition::After(version)
             }
             (None, None) => return Err(WatchError::NoVersion),
@@ -205,8 +205,12 @@ impl<T: KubernetesObject> ListWatch<T> {
             self.position =
                 version.map_or(position, |version| ListPosition::After(version.to_owned()));
             match &*kind {
-                "ADDED" | "MODIFIED" => self.events.push_back(Event::Apply(Object::read(&object))),
-                "DELETED" => self.events.push_back(Event::Delete(Object::read(&object))),
+                "ADDED" | "MODIFIED" => self
+                    .events
+                    .push_back(ObjectEvent::Apply(KeyedObject::read(&object))),
+                "DELETED" => self
+                    .events
+                    .push_back(ObjectEvent::Delete(KeyedObject::read(&object))),
                 "ERROR" => {
                     let code = object["code"]
                         .as_u64()
@@ -252,7 +256,7 @@ impl<T: KubernetesObject> ListWatch<T> {
 #[serde(bound = "T: KubernetesObject")]
 struct Page<T> {
     metadata: PageMeta,
-    items: Option<Vec<Object<T>>>,
+    items: Option<Vec<KeyedObject<T>>>,
 }
 
 #[derive(Deserialize)]

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::{
-    failover::{AddressHealth, CheckSummary, Outage},
+    failover::{AddressHealth, CheckSummary, DnsNameOutage},
     former_addresses::FormerAddresses,
     own_hostname::ListenScope,
     port_tests::{PortKey, PortTests},
@@ -32,7 +32,7 @@ pub(super) struct DnsName {
     /// The addresses on which each port's server was seen listening. Only set if the name is this
     /// host's own name.
     pub(super) own_ports: Option<BTreeMap<PortKey, ListenScope>>,
-    outage: Option<Outage>,
+    outage: Option<DnsNameOutage>,
 }
 
 impl DnsName {
@@ -153,7 +153,7 @@ impl DnsName {
                 .iter()
                 .filter_map(|ip| Some((*ip, open_ports(*ip)?))),
         );
-        let outage = self.outage.get_or_insert_with(|| Outage::new(now));
+        let outage = self.outage.get_or_insert_with(|| DnsNameOutage::new(now));
         let new = outage.next_address(current, &tested, now)?;
         self.former.record_switch(old, new);
         self.address = Some(new);

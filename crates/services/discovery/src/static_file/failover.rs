@@ -39,7 +39,7 @@ pub(super) struct AddressHealth {
 
 /// A period in which the addresses of a name have not worked.
 #[derive(Debug)]
-pub(super) struct Outage {
+pub(super) struct DnsNameOutage {
     /// Since when the address in use has accepted no connection.
     closed_since: Option<Instant>,
     /// The address to return to between rounds of trying the others.
@@ -58,7 +58,7 @@ impl AddressHealth {
     }
 }
 
-impl Outage {
+impl DnsNameOutage {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             closed_since: None,
@@ -121,7 +121,7 @@ mod tests {
     fn switches(checks: CheckSummary, open_ports: &[usize]) -> Vec<(u64, u8)> {
         let (start, address) = (Instant::now(), |server| IpAddr::from([10, 0, 0, server]));
         let servers = u8::try_from(open_ports.len()).unwrap();
-        let mut outage = Outage::new(start);
+        let mut outage = DnsNameOutage::new(start);
         let (mut server, mut switches) = (0, Vec::new());
         for second in 0..180 {
             let is_new = switches.last().is_some_and(|(at, _)| at + 1 == second);

@@ -20,7 +20,7 @@ const ROTATION_END_GAP_FACTOR: u32 = 3;
 /// cause a short rotation after a failover.
 const ROTATION_QUIET_TIME_MIN: Duration = Duration::from_secs(15);
 /// Maximum number of addresses to remember. They are gossiped, and a name may never repeat one.
-const ADDRESSES_MAX: usize = 4;
+const REMEMBERED_ADDRESSES_MAX: usize = 4;
 
 /// The recent addresses of one name.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ impl FormerAddresses {
         self.addresses
             .retain(|address| ![old, new].contains(address));
         self.addresses.push(old);
-        if self.addresses.len() > ADDRESSES_MAX {
+        if self.addresses.len() > REMEMBERED_ADDRESSES_MAX {
             self.addresses.remove(0);
         }
     }
@@ -112,7 +112,7 @@ mod tests {
             }
             former.end_rotation(now);
             assert!(!former.abandoned_addresses().contains(&address(current)));
-            assert!(former.addresses.len() <= ADDRESSES_MAX);
+            assert!(former.addresses.len() <= REMEMBERED_ADDRESSES_MAX);
             if former.abandoned_addresses().contains(&address(connected)) {
                 connected = current;
                 disconnects.push(second);

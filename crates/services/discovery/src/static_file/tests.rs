@@ -338,7 +338,7 @@ fn endless_nesting_is_an_error_without_a_stack_overflow() {
 /// A watched file; its events arrive at `events`.
 struct Watched {
     directory: tempfile::TempDir,
-    sources_tx: watch::Sender<Sources>,
+    sources_tx: watch::Sender<DiscoveryStatus>,
     reload_tx: watch::Sender<u64>,
     events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
     shutdown: CancellationToken,
@@ -354,7 +354,7 @@ impl Watched {
         }
         let (events_tx, events_rx) = mpsc::channel(1);
         let shutdown = CancellationToken::new();
-        let sources_tx = watch::Sender::<Sources>::default();
+        let sources_tx = watch::Sender::<DiscoveryStatus>::default();
         let (reload_tx, reload_rx) = watch::channel(0);
         let task = run(
             config(path),

@@ -11,7 +11,7 @@ use catalog::{Port, Protocol, Service};
 
 use super::ARGS_LABEL;
 use crate::arguments::TemplatePortCall;
-use discovery::{Diagnostic, Instance, binding::Binding};
+use discovery::{Diagnostic, Instance, binding::PublishedTcpPort};
 use net::connector::Address;
 
 /// Maximum number of ServicePorts that a suggested fix names.
@@ -36,7 +36,7 @@ pub(super) fn default_authority(instance: &Instance, advertise_ip: IpAddr) -> Op
     let mut endpoints = instance
         .bindings
         .iter()
-        .flat_map(Binding::container_endpoints);
+        .flat_map(PublishedTcpPort::container_endpoints);
     if let Some(endpoint) = endpoints
         .next()
         .filter(|_| port.is_none_or(Port::is_private))
@@ -95,7 +95,7 @@ pub(super) fn container_port_of(instance: &Instance, port: &Port) -> u16 {
     binding_of(instance, port).map_or(port.port, |binding| binding.container_port)
 }
 
-fn binding_of<'a>(instance: &'a Instance, port: &Port) -> Option<&'a Binding> {
+fn binding_of<'a>(instance: &'a Instance, port: &Port) -> Option<&'a PublishedTcpPort> {
     let address = Service::address_of(port).filter(|_| !port.is_private())?;
     let mut bindings = instance.bindings.iter();
     bindings.find(|binding| binding.accepts(address, port.port))
@@ -131,7 +131,7 @@ pub(super) fn container_endpoints(
 
 /// Returns the ServicePort of the port that has this number in the container or on the host. If
 /// there is none, returns the ServicePorts of the protocol, up to [`SUGGESTED_PORTS_MAX`].
-fn service_ports(instance: &Instance, number: i64, protocol: Protocol) -> Vec<u16> {
+fn suggest_service_ports(instance: &Instance, number: i64, protocol: Protocol) -> Vec<u16> {
     let ports = instance.service.port_list().iter();
     let offered = ports.filter(|port| port.service_port != 0 && port.protocol() == Some(protocol));
     let mut ranked: Vec<(bool, u16)> = offered
@@ -166,7 +166,7 @@ fn bracket_if_ipv6(address: IpAddr) -> String {
 /// Notice for a template call that found no port, with a suggested call.
 pub(super) fn missing_port_notice(call: TemplatePortCall, instance: &Instance) -> Diagnostic {
     let TemplatePortCall { protocol, number } = call;
-    let ports = service_ports(instance, number, protocol);
+    let ports = suggest_service_ports(instance, number, protocol);
     let calls = ports.iter().map(|port| TemplatePortCall {
         protocol,
         number: (*port).into(),

@@ -209,7 +209,7 @@ mod tests {
     use catalog::PortAccess;
     use discovery::{
         ContainerEdit,
-        binding::{Binding, HostAddress},
+        binding::{HostAddress, PublishedTcpPort},
     };
 
     use super::*;
@@ -237,7 +237,7 @@ mod tests {
             Place::Host => return instance,
             Place::Published => {
                 network.published.push(32768);
-                instance.bindings.push(Binding {
+                instance.bindings.push(PublishedTcpPort {
                     container_port: 80,
                     host: HostAddress::All,
                     port: 32768,

@@ -17,7 +17,7 @@ use crate::{
     check::CheckPlan,
     flap_damping::CheckState,
     listening::{self, ListenFault},
-    named_ports::NamedPorts,
+    named_ports::NamedPortTests,
     probe::{Probe, ProbeFailure},
     status::CheckEvidence,
 };
@@ -207,7 +207,7 @@ impl<P: Probe> HealthChecker<P> {
             id: service.id.clone(),
             generation: self.generation,
             probe: self.probe.clone(),
-            ports: NamedPorts::from_service(service),
+            ports: NamedPortTests::from_service(service),
             reports_tx: self.reports_tx.clone(),
         };
         let run = task.run(plan.check.clone(), plan.trial.clone(), plan.policy);

@@ -11,7 +11,7 @@ use tokio::{
 
 use crate::{
     check::{Check, HttpTrial},
-    named_ports::NamedPorts,
+    named_ports::NamedPortTests,
     policy::CheckPolicy,
     probe::{Probe, ProbeFailure, ProbeSuccess},
     schedule::Schedule,
@@ -47,7 +47,7 @@ pub(super) struct CheckTask<P> {
     pub(super) id: String,
     pub(super) generation: u64,
     pub(super) probe: P,
-    pub(super) ports: NamedPorts,
+    pub(super) ports: NamedPortTests,
     pub(super) reports_tx: mpsc::Sender<TaskReport>,
 }
 

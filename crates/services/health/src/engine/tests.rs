@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::status::Checks;
+use crate::status::CheckStatuses;
 use sys::subprocess::test_observer::{ProcessObserver, wait_for_exit};
 
 use discovery::{Crash, EngineHealth};
@@ -79,7 +79,7 @@ struct Engine {
     sources_tx: mpsc::Sender<(SourceName, SourceEvent)>,
     updates_rx: mpsc::Receiver<LocalUpdate>,
     calls_rx: mpsc::UnboundedReceiver<RecordedCheck>,
-    checks_tx: watch::Sender<Checks>,
+    checks_tx: watch::Sender<CheckStatuses>,
     advertise_tx: watch::Sender<IpAddr>,
     shutdown: CancellationToken,
     checker: JoinHandle<()>,
@@ -95,7 +95,7 @@ fn config() -> HealthConfig {
         timeout: Duration::from_millis(2999),
         status_tx: watch::Sender::default(),
         host_tx: watch::Sender::default(),
-        listeners_tx: watch::channel(discovery::Listeners::new()).0,
+        listeners_tx: watch::channel(discovery::WebhookUrls::new()).0,
     }
 }
 

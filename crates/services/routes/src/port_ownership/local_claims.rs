@@ -87,7 +87,7 @@ pub struct LocalClaimant<'a> {
     /// The instance's service record.
     pub service: &'a Service,
     /// The workload behind the instance, used to recognise it after a rename.
-    pub program: Workload<'a>,
+    pub workload: Workload<'a>,
     /// The creation time that the instance's record will have.
     pub created: Timestamp,
     /// The instance's live record in the catalog, which a previous agent may have written.
@@ -135,7 +135,7 @@ struct ClaimEntry {
 
 /// A summary of the live records that are relevant to a claim.
 #[derive(Debug, Default)]
-struct ClaimScan<'a> {
+struct RelatedClaims<'a> {
     has_conflict: bool,
     /// The strongest conflicting claim that is not waiting.
     holder: Option<(ClaimState, &'a Service)>,
@@ -213,7 +213,7 @@ impl LocalClaims {
 
     /// Whether a record has a claim that conflicts with `claim` and counts on this host.
     pub fn conflicts_with(&self, record: &Service, claim: &PortClaim) -> bool {
-        let mut claims = self.valid_claims(record);
+        let mut claims = self.routable_claims(record);
         claims.any(|(other, _)| other.conflicts_with(claim))
     }
 
@@ -244,7 +244,7 @@ impl LocalClaims {
                 wait.apply_holder_change(claim, change, now.monotonic);
             });
         }
-        for (claim, claim_state) in Vec::from_iter(self.valid_claims(record)) {
+        for (claim, claim_state) in Vec::from_iter(self.routable_claims(record)) {
             if claim_state != ClaimState::Waiting {
                 let is_reserved = record.is_tombstone()
                     && self.reservations.reserve(&claim, claim_state, change, now);
@@ -335,7 +335,7 @@ impl LocalClaims {
         let is_blocked = match survey.holder {
             // Rules 1 and 5. A new claim waits whatever its age, or an old container that starts
             // again would take the port.
-            Some((_, holder)) => !may_contend(holder) || survey.outranks(wanted, contenders),
+            Some((_, holder)) => !may_contend(holder) || survey.holder_outranks(wanted, contenders),
             // Rule 2: without a holder, only another service's reservation blocks a new claim.
             None => !is_established && reserved.conflicting.is_some(),
         };
@@ -410,7 +410,7 @@ impl LocalClaims {
             // Without a state file, assume that the instance was healthy before and keeps the port.
             // But a claim that other hosts have never routed must not start to block the port's
             // owner.
-            let is_doubtful = |port| self.is_for_own_host(record, port) && !has_served(record);
+            let is_doubtful = |port| self.is_host_only_port(record, port) && !has_served(record);
             same.map(move |(_, port)| (port.claim_state, is_doubtful(port)))
         });
         let state = match (announced.min(), self.local_state(claim)) {
@@ -438,16 +438,16 @@ impl LocalClaims {
         claim: &PortClaim,
         contenders: &[LocalClaimant<'_>],
         records: &[&'a Service],
-    ) -> ClaimScan<'a> {
+    ) -> RelatedClaims<'a> {
         let own = contenders
             .iter()
             .map(|own| (&own.service.hostname, &own.service.id));
         let own: BTreeSet<_> = own.collect();
-        let mut survey = ClaimScan::default();
+        let mut survey = RelatedClaims::default();
         for &record in records {
             // The record of a contender may still have its previous name or mode.
             let is_own = own.contains(&(&record.hostname, &record.id));
-            for (other, claim_state) in self.valid_claims(record) {
+            for (other, claim_state) in self.routable_claims(record) {
                 let holding = (claim_state != ClaimState::Waiting).then_some((claim_state, record));
                 if other == *claim {
                     survey.sibling = strongest_claim(survey.sibling.into_iter().chain(holding));
@@ -482,15 +482,16 @@ impl LocalClaims {
     }
 
     /// Returns a record's claims, except those on ports that only another host can route to.
-    fn valid_claims(&self, record: &Service) -> impl Iterator<Item = (PortClaim, ClaimState)> {
+    fn routable_claims(&self, record: &Service) -> impl Iterator<Item = (PortClaim, ClaimState)> {
         let is_here = record.hostname == self.hostname;
         let claims = Self::claims_of(record);
-        let claims = claims.filter(move |(_, port)| is_here || !self.is_for_own_host(record, port));
+        let claims =
+            claims.filter(move |(_, port)| is_here || !self.is_host_only_port(record, port));
         claims.map(|(claim, port)| (claim, port.claim_state))
     }
 
     /// Whether only the host of an instance can route to this port.
-    fn is_for_own_host(&self, record: &Service, port: &Port) -> bool {
+    fn is_host_only_port(&self, record: &Service, port: &Port) -> bool {
         let is_loopback_shared = self.host.address.as_ref().is_some_and(is_loopback);
         let target = port
             .protocol()
@@ -508,7 +509,7 @@ impl LocalClaims {
         now: Instant,
     ) -> bool {
         let contenders = contenders.iter();
-        let mut identities = contenders.flat_map(|own| own.program.identities(own.service, claim));
+        let mut identities = contenders.flat_map(|own| own.workload.identities(own.service, claim));
         identities.any(|identity| self.reservations.was_released(claim, identity, now))
     }
 
@@ -534,7 +535,7 @@ impl LocalClaims {
 fn wanted_state(
     current: LocalClaimState,
     check: ClaimCheckResult,
-    survey: &ClaimScan<'_>,
+    survey: &RelatedClaims<'_>,
     reserved: &ClaimReservations,
     wait: &ClaimWait,
     now: Instant,
@@ -558,10 +559,10 @@ fn wanted_state(
     }
 }
 
-impl ClaimScan<'_> {
+impl RelatedClaims<'_> {
     /// Whether the holder outranks all instances with this claim, given that this host's instances
     /// have `state`.
-    fn outranks(&self, state: LocalClaimState, contenders: &[LocalClaimant<'_>]) -> bool {
+    fn holder_outranks(&self, state: LocalClaimState, contenders: &[LocalClaimant<'_>]) -> bool {
         let own = contenders.iter().map(|own| ClaimRank {
             created: own.created,
             ..ClaimRank::new(state.claim_state(), own.service)

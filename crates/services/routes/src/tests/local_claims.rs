@@ -59,7 +59,7 @@ fn claim(service: &Service) -> PortClaim {
 fn contender(service: &Service, check: ClaimCheckResult) -> LocalClaimant<'_> {
     LocalClaimant {
         service,
-        program: Workload::Named(&[]),
+        workload: Workload::Named(&[]),
         created: service.created,
         announced: None,
         check,

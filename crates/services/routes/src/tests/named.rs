@@ -1,6 +1,8 @@
 //! Routes of the services of projects.
 
-use catalog::{DecisionContext, HomeReason, Homes, LocalityPolicy, Tags, TunnelHost, TunnelKey};
+use catalog::{
+    HomeDecisionMetadata, HomeReason, Homes, LocalityPolicy, Tags, TunnelHost, TunnelKey,
+};
 use problem::Severity;
 
 use super::*;
@@ -136,7 +138,7 @@ fn second_database_gets_no_clients_unless_its_owner_insists() {
 }
 
 fn with_home(host: &str) -> LocalHost {
-    let occasion = DecisionContext {
+    let occasion = HomeDecisionMetadata {
         by: "a",
         reason: HomeReason::Restore,
         now: seconds(0),

@@ -59,7 +59,7 @@ fn uncovered_container_is_a_failure_if_it_has_data() {
 #[test]
 fn called_service_without_a_record_names_its_departed_home() {
     let mut host = LocalHost::default();
-    let occasion = catalog::DecisionContext {
+    let occasion = catalog::HomeDecisionMetadata {
         by: "a",
         reason: catalog::HomeReason::FirstStart,
         now: Timestamp::EPOCH,

@@ -141,7 +141,7 @@ async fn blocked_writer_causes_a_timeout() {
 async fn response_waits_for_the_disk_with_a_timeout() {
     for (written, seconds) in [(2, 1), (1, 2)] {
         let ((mut api, mut agent), written_tx) = (api(empty()), watch::Sender::new(saved(0)));
-        let Role::Member(member) = &mut api.role else {
+        let ProcessRole::Member(member) = &mut api.role else {
             panic!("the API of the tests is that of a member");
         };
         member.drains_written_rx = written_tx.subscribe();

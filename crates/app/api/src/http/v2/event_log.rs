@@ -47,7 +47,7 @@ const WAKEUP_GROUP_COUNT: usize = 16;
 
 /// A category of events. Clients receive them in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Topic {
+pub(super) enum EventTopic {
     Changes,
     Hosts,
     Agent,
@@ -56,8 +56,8 @@ pub(super) enum Topic {
     Heartbeat,
 }
 
-const TOPIC_COUNT: usize = Topic::Heartbeat as usize + 1;
-const CHANGES_TOPIC_INDEX: usize = Topic::Changes as usize;
+const TOPIC_COUNT: usize = EventTopic::Heartbeat as usize + 1;
+const CHANGES_TOPIC_INDEX: usize = EventTopic::Changes as usize;
 
 /// The latest changes, and the newest event of each other topic.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ pub struct EventLog {
 pub(super) struct Subscriber {
     log: Arc<EventLog>,
     /// Position in the journal of each subscribed topic.
-    cursors: Vec<(Topic, u64, Arc<()>)>,
+    cursors: Vec<(EventTopic, u64, Arc<()>)>,
     /// Events taken from the journals but not yet sent.
     pending: VecDeque<Bytes>,
     wakeups_rx: watch::Receiver<()>,
@@ -118,13 +118,13 @@ impl EventLog {
     }
 
     /// Appends an encoded event.
-    pub(super) fn publish(&self, topic: Topic, event: String) {
+    pub(super) fn publish(&self, topic: EventTopic, event: String) {
         self.journals_tx
             .send_modify(|journals| journals[topic as usize].push(event.into()));
     }
 
     /// Waits until a client subscribes to the topic.
-    pub(super) async fn wait_for_subscriber(&self, topic: Topic) {
+    pub(super) async fn wait_for_subscriber(&self, topic: EventTopic) {
         let has_client = |_: &usize| Arc::strong_count(&self.subscriptions[topic as usize]) > 1;
         // Cannot fail: the sender is part of the log.
         let _ = self.clients_tx.subscribe().wait_for(has_client).await;
@@ -134,7 +134,7 @@ impl EventLog {
     /// the ID of the latest change, and returns the data of the client's first event.
     pub(super) fn add_subscriber(
         self: &Arc<Self>,
-        topics: impl IntoIterator<Item = Topic>,
+        topics: impl IntoIterator<Item = EventTopic>,
         resume: Option<&str>,
         hello: impl FnOnce(String) -> String,
     ) -> Subscriber {
@@ -160,10 +160,10 @@ impl EventLog {
         let reset = (resume.is_some() && resumed.is_none()).then(|| self.encode_reset(from));
         let cursors = topics.into_iter().map(|topic| {
             let cursor = match topic {
-                Topic::Changes => from,
+                EventTopic::Changes => from,
                 // Replay the latest `hosts` event. Unlike the other state topics, it is kept up to
                 // date even while no client subscribes.
-                Topic::Hosts => 0,
+                EventTopic::Hosts => 0,
                 _ => lasts[topic as usize],
             };
             (topic, cursor, self.subscriptions[topic as usize].clone())
@@ -257,7 +257,10 @@ impl EventLog {
             previous: Some(change.previous.into()),
             instance: (&*change.service).into(),
         });
-        self.publish(Topic::Changes, self.encode_event(number, "change", &data));
+        self.publish(
+            EventTopic::Changes,
+            self.encode_event(number, "change", &data),
+        );
     }
 
     /// Wakes the client groups round-robin, each only if there are events since its last wake-up.
@@ -297,7 +300,7 @@ impl Subscriber {
             }
             *cursor = journal.last_entry_number();
             match topic {
-                Topic::Changes => self
+                EventTopic::Changes => self
                     .pending
                     .push_back(self.log.encode_reset(*cursor).into()),
                 _ => self.pending.extend(journal.entries().cloned()),

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use axum::http::{Method, StatusCode, request::Parts};
 
-use super::{AGENT_VERSION, event_log::Topic, uncached_json};
+use super::{AGENT_VERSION, event_log::EventTopic, uncached_json};
 use crate::{
     http::{
-        query::{Query, invalid_parameter},
+        query::{QueryParameters, invalid_parameter},
         request_handler::RequestHandler,
         response::{self, HandlerResult},
     },
@@ -19,14 +19,14 @@ const SSE_CONTENT_TYPE: &str = "text/event-stream";
 
 impl RequestHandler {
     pub(super) fn handle_events(&self, head: &Parts) -> HandlerResult {
-        let query = Query::parse(head, &["topics", "last_event_id"])?;
-        let mut topics = BTreeSet::from([Topic::Heartbeat]);
+        let query = QueryParameters::parse(head, &["topics", "last_event_id"])?;
+        let mut topics = BTreeSet::from([EventTopic::Heartbeat]);
         for name in query.get("topics").unwrap_or("changes,hosts").split(',') {
             topics.insert(match name {
-                "changes" => Topic::Changes,
-                "hosts" => Topic::Hosts,
-                "agent" => Topic::Agent,
-                "traffic" => Topic::Traffic,
+                "changes" => EventTopic::Changes,
+                "hosts" => EventTopic::Hosts,
+                "agent" => EventTopic::Agent,
+                "traffic" => EventTopic::Traffic,
                 _ => {
                     return Err(invalid_parameter(
                         "topics",
@@ -62,7 +62,7 @@ impl RequestHandler {
     }
 
     pub(super) fn handle_changes(&self, head: &Parts) -> HandlerResult {
-        let query = Query::parse(head, &["since"])?;
+        let query = QueryParameters::parse(head, &["since"])?;
         let expected = "the id of a change, such as 62fb1a04d8f2e-17";
         match query.get("since") {
             Some(id) if !is_change_id(id) => Err(invalid_parameter("since", id, expected)),

@@ -16,13 +16,13 @@ use history::{
 use super::{admissions, uncached_json};
 use crate::{
     audience::{Audience, REDACTED_PLACEHOLDER},
-    http::{Api, homes, query::Query, response::HandlerResult},
+    http::{Api, homes, query::QueryParameters, response::HandlerResult},
     schema::{History, encode},
 };
 
 /// Handles a request for the history of the cluster or of a service.
 pub(super) async fn handle(api: &Api, head: &Parts) -> HandlerResult {
-    let query = Query::parse(head, &["service", "since"])?;
+    let query = QueryParameters::parse(head, &["service", "since"])?;
     let within = query.duration("since", EVENT_RETENTION, "a duration such as 2h, up to 24h")?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let since = now.unwrap_or_default().as_secs();

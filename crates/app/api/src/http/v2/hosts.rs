@@ -43,7 +43,7 @@ pub(super) struct HostListSnapshot {
 
 /// The attributes of a host that clients cannot derive from instance changes.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct HostPresence<'a> {
+pub(super) struct TrackedHostAttributes<'a> {
     name: &'a str,
     state: &'a HostState,
     address: Option<&'a str>,
@@ -57,8 +57,8 @@ pub(super) struct HostPresence<'a> {
 impl HostListSnapshot {
     /// Returns the attributes of each host that the `hosts` event tracks. A new event is sent only
     /// when they change.
-    pub(super) fn presences(&self) -> impl Iterator<Item = HostPresence<'_>> {
-        self.list.hosts.iter().map(|host| HostPresence {
+    pub(super) fn tracked_attributes(&self) -> impl Iterator<Item = TrackedHostAttributes<'_>> {
+        self.list.hosts.iter().map(|host| TrackedHostAttributes {
             name: &host.name,
             state: &host.state,
             address: host.address.as_deref(),
@@ -77,7 +77,11 @@ impl HostListSnapshot {
     }
 
     pub(super) fn counts(&self) -> HostCounts {
-        let count = |state| self.presences().filter(|host| *host.state == state).count();
+        let count = |state| {
+            self.tracked_attributes()
+                .filter(|host| *host.state == state)
+                .count()
+        };
         HostCounts {
             alive: count(HostState::Alive),
             suspect: count(HostState::Suspect),

@@ -45,7 +45,7 @@ pub use self::{
 use super::{
     embedded::{EmbeddedFile, embed},
     homes, inventories, problems, proxy_response,
-    query::{Query, invalid_parameter},
+    query::{QueryParameters, invalid_parameter},
     request_handler::RequestHandler,
     response::{self, HandlerResult, json, reject},
     response_cache::{CachedBodies, CatalogBodyKind, ServiceBodyKind},
@@ -229,7 +229,7 @@ impl RequestHandler {
     }
 
     async fn services_response(&self, head: &Parts) -> HandlerResult {
-        Query::parse(head, &[])?;
+        QueryParameters::parse(head, &[])?;
         Ok(self.cached_response(CatalogBodyKind::Summaries, head).await)
     }
 
@@ -245,7 +245,7 @@ impl RequestHandler {
     }
 
     fn service_response(&self, name: &str, head: &Parts) -> HandlerResult {
-        Query::parse(head, &[])?;
+        QueryParameters::parse(head, &[])?;
         let documents = self.document_cache.latest();
         let Some(content) = documents.service_body(ServiceBodyKind::Instances, name) else {
             let message = format!("no instances of {name} found");
@@ -256,7 +256,7 @@ impl RequestHandler {
     }
 
     async fn instances_response(&self, head: &Parts) -> HandlerResult {
-        let query = Query::parse(head, &["service", "host", "status"])?;
+        let query = QueryParameters::parse(head, &["service", "host", "status"])?;
         let (service, host) = (query.get("service"), query.get("host"));
         let status = query.get("status").map(parse_status).transpose()?;
         if service.is_none() && host.is_none() && status.is_none() {

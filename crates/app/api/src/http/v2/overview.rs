@@ -8,7 +8,7 @@ use super::AGENT_VERSION;
 use crate::http::service_responses::CatalogTotals;
 use crate::{
     audience::Audience,
-    http::{Api, Role},
+    http::{Api, ProcessRole},
     schema::{AgentStatus, Overview},
 };
 use problem::Severity;
@@ -46,8 +46,8 @@ pub(super) fn build(api: &Api, snapshot: &Snapshot, totals: &CatalogTotals) -> O
         services: totals.services,
         closed_to_public: api.access.is_closed_to_public(),
         guest: match &api.role {
-            Role::Member(_) => None,
-            Role::Guest(reader) => reader.status(),
+            ProcessRole::Member(_) => None,
+            ProcessRole::Guest(reader) => reader.status(),
         },
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use catalog::Protocol;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{event_log::Topic, overview};
+use super::{event_log::EventTopic, overview};
 use crate::{
     http::Api,
     schema::{AgentEvent, Traffic, TrafficPort, encode},
@@ -46,7 +46,8 @@ pub async fn run(api: Api) {
 async fn publish_heartbeats(api: &Api) {
     loop {
         sleep(HEARTBEAT_INTERVAL).await;
-        api.event_log.publish(Topic::Heartbeat, ":\n\n".to_owned());
+        api.event_log
+            .publish(EventTopic::Heartbeat, ":\n\n".to_owned());
     }
 }
 
@@ -58,9 +59,13 @@ async fn publish_host_events(api: &Api) {
         views_rx.mark_unchanged();
         let (began, document) = (Instant::now(), api.hosts.current());
         let before = published.replace(document.clone());
-        if before.is_none_or(|before| before.presences().ne(document.presences())) {
+        if before.is_none_or(|before| {
+            before
+                .tracked_attributes()
+                .ne(document.tracked_attributes())
+        }) {
             let event = format!("event: hosts\ndata: {}\n\n", encode(&document.list.hosts));
-            api.event_log.publish(Topic::Hosts, event);
+            api.event_log.publish(EventTopic::Hosts, event);
         }
         tokio::select! {
             Ok(()) = members_rx.changed() => {}
@@ -75,7 +80,7 @@ async fn publish_host_events(api: &Api) {
 async fn publish_status_events(api: &Api) {
     let (mut published, mut repeat_at) = (None, Instant::now());
     loop {
-        api.event_log.wait_for_subscriber(Topic::Agent).await;
+        api.event_log.wait_for_subscriber(EventTopic::Agent).await;
         // Include the number of clients, so that the status is republished for a new client.
         let current = (
             *api.event_log.clients_tx.borrow(),
@@ -85,7 +90,7 @@ async fn publish_status_events(api: &Api) {
             let (now, status) = (SystemTime::now().into(), current.1.clone());
             let data = encode(&AgentEvent { now, status });
             let event = format!("event: agent\ndata: {data}\n\n");
-            api.event_log.publish(Topic::Agent, event);
+            api.event_log.publish(EventTopic::Agent, event);
             (published, repeat_at) = (Some(current), Instant::now() + STATUS_REPEAT_INTERVAL);
         }
         sleep(STATUS_POLL_INTERVAL).await;
@@ -94,7 +99,7 @@ async fn publish_status_events(api: &Api) {
 
 async fn publish_traffic_events(api: &Api) {
     loop {
-        api.event_log.wait_for_subscriber(Topic::Traffic).await;
+        api.event_log.wait_for_subscriber(EventTopic::Traffic).await;
         let (began, routes) = (Instant::now(), api.views_rx.borrow().routes.clone());
         let traffic = api.local.planes.traffic(&routes).await;
         let took = began.elapsed();
@@ -116,7 +121,7 @@ async fn publish_traffic_events(api: &Api) {
             named_ports: traffic.stand_in_ports.into_iter().map(named).collect(),
         });
         let event = format!("event: traffic\ndata: {data}\n\n");
-        api.event_log.publish(Topic::Traffic, event);
+        api.event_log.publish(EventTopic::Traffic, event);
         let transfer = Duration::from_secs_f64(data.len() as f64 / TRAFFIC_BYTES_PER_SECOND_MAX);
         let interval = transfer.max(took * TRAFFIC_INTERVAL_TO_WORK_RATIO);
         sleep_until(began + interval.max(TRAFFIC_EVENT_INTERVAL_MIN)).await;

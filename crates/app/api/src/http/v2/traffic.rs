@@ -8,7 +8,7 @@ use traffic::{SUMMARY_WINDOWS, TrafficQuery};
 
 use crate::http::{
     encoded::CachedEncodings,
-    query::{Query, invalid_parameter},
+    query::{QueryParameters, invalid_parameter},
     request_handler::RequestHandler,
     response::{self, HandlerResult},
     service_responses::mark_down_services,
@@ -18,7 +18,7 @@ use crate::schema::encode;
 
 impl RequestHandler {
     pub(super) async fn handle_traffic(&self, head: &Parts) -> HandlerResult {
-        let query = Query::parse(head, &["window", "service"])?;
+        let query = QueryParameters::parse(head, &["window", "service"])?;
         let window = query.get("window").unwrap_or("1m");
         let index = SUMMARY_WINDOWS.iter().position(|(name, _)| *name == window);
         let index =

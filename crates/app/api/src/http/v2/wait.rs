@@ -25,7 +25,7 @@ use crate::{
     audience::Audience,
     http::{
         Api,
-        query::{Query, invalid_parameter},
+        query::{QueryParameters, invalid_parameter},
         response::HandlerResult,
     },
     schema::{ConfirmedHost, Instance, WaitOutcome, Waited, WaitedInstance, encode},
@@ -62,7 +62,7 @@ enum WaitProgress {
 
 impl WaitCondition {
     /// Parses the condition and the timeout of a request.
-    fn parse(subject: String, query: &Query) -> HandlerResult<(Self, Duration)> {
+    fn parse(subject: String, query: &QueryParameters) -> HandlerResult<(Self, Duration)> {
         let number = |text: &str| {
             let count = text.parse().ok();
             let count = count.filter(|count| (1..=INSTANCES_PER_WAIT_MAX).contains(count));
@@ -155,7 +155,7 @@ fn standby_instances(routes: &Routes) -> Vec<(&String, &String)> {
 
 /// Handles a wait request.
 pub(super) async fn handle(api: &Api, subject: String, head: &Parts) -> HandlerResult {
-    let query = Query::parse(head, &["version", "count", "gone", "timeout"])?;
+    let query = QueryParameters::parse(head, &["version", "count", "gone", "timeout"])?;
     let (condition, within) = WaitCondition::parse(subject, &query)?;
     let until = Instant::now() + within;
     let applied = wait(api, &condition, until).await;

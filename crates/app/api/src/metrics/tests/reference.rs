@@ -8,7 +8,7 @@ use drivers::{
     haproxy::HaproxyStatus,
     kernel::{KernelEndpoint, KernelPort, KernelStatus},
 };
-use health::{CheckResults, Checks};
+use health::{CheckStatuses, CheckTotals};
 use proxy::{
     builtin::{
         BUCKET_BOUNDS_MICROS, EndpointStatus, PlaneStatus, PortStatus, RequestStatus, TunnelStatus,
@@ -27,9 +27,9 @@ const PATH: &str = concat!(
 
 /// The status of a host on which every part runs.
 fn status() -> LocalStatus {
-    let checks = Checks {
+    let checks = CheckStatuses {
         by_instance: passed_check("a"),
-        results: [("Tcp".into(), CheckResults::default())].into(),
+        results: [("Tcp".into(), CheckTotals::default())].into(),
     };
     let listener = ListenerStatus::new("http://a");
     let listeners = [("UrlListener(http://a)".into(), listener)].into();

@@ -59,7 +59,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     } = &facts.source;
     let mut plan = facts.plan(invocation)?;
     image_check::enforce_data_paths(docker, &plan, |_| true, &invocation.options, CONSOLE).await?;
-    let provide_image = async { image::ensure_exists(docker).await };
+    let provide_image = async { image::ensure_stand_in_image(docker).await };
     let ((draft, meant), ()) =
         tokio::try_join!(facts.draft_override_file(&mut plan), provide_image)?;
     let moved = facts.commit(&plan, draft, connection).await?;

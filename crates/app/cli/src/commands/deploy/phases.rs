@@ -61,7 +61,7 @@ pub(super) async fn deploy(
         if options.dry_run {
             Ok(())
         } else {
-            Ok(image::ensure_exists(&source.docker).await?)
+            Ok(image::ensure_stand_in_image(&source.docker).await?)
         }
     };
     let ((draft, meant), ()) =
@@ -142,7 +142,7 @@ pub(super) async fn deploy(
         progress,
         changes: RefCell::new(changes),
         is_interrupted: &interruption.is_requested,
-        is_unconfirmed: Cell::new(false),
+        has_unconfirmed_route: Cell::new(false),
         is_tracked,
     };
     let exit = roll_out(&rollout, &steps, &facts, progress).await?;
@@ -199,7 +199,7 @@ async fn roll_out(
                 progress.began.elapsed(),
             )]);
         }
-        return Ok(if rollout.is_unconfirmed.get() {
+        return Ok(if rollout.has_unconfirmed_route.get() {
             Exit::Unrouted
         } else {
             Exit::Ok

@@ -32,11 +32,11 @@ pub(crate) struct ProgressPrinter<'a> {
     log: Option<step_log::LogGuard>,
     is_live: bool,
     /// The running actions, oldest first.
-    actions: RefCell<Vec<Action>>,
+    actions: RefCell<Vec<RunningAction>>,
     pub(super) began: Instant,
 }
 
-struct Action {
+struct RunningAction {
     task: usize,
     text: String,
     /// What the action is currently waiting for.
@@ -49,7 +49,7 @@ struct Action {
 impl Progress for ProgressPrinter<'_> {
     fn begin(&self, task: usize, subject: &str, action: &str) {
         self.end(task, ActionOutcome::Done);
-        self.actions.borrow_mut().push(Action {
+        self.actions.borrow_mut().push(RunningAction {
             task,
             text: format!("{subject}: {action}"),
             detail: String::new(),
@@ -175,7 +175,7 @@ impl<'a> ProgressPrinter<'a> {
     }
 }
 
-impl Action {
+impl RunningAction {
     fn text_with_detail(&self) -> String {
         if self.detail.is_empty() {
             self.text.clone()

@@ -181,7 +181,7 @@ impl InputChain {
 /// them.
 fn input_chains() -> Vec<InputChain> {
     let mut inputs = Vec::new();
-    let listed = chains::list(&mut |chain| inputs.extend(to_input_chain(&chain)));
+    let listed = chains::for_each_base_chain(&mut |chain| inputs.extend(to_input_chain(&chain)));
     if let Err(error) = listed {
         tracing::debug!(%error, "cannot list the chains of nf_tables");
     }

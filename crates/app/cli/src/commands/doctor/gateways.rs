@@ -7,7 +7,7 @@
 use std::{fs, net::IpAddr, time::Duration};
 
 use config::{Config, environment};
-use discovery::docker::{ClientContainer, GatewayPresence, client_containers};
+use discovery::docker::{ClientContainer, RouteToBindAddress, client_containers};
 use drivers::kinds::DataPlaneKind;
 use problem::{Finding, Mark, Problem, shell_quote};
 
@@ -40,7 +40,7 @@ pub(super) async fn check_container_gateways(config: &Config) -> Vec<Finding> {
     let clients = client_containers(
         &config.docker,
         bind_ip,
-        GatewayPresence::Absent,
+        RouteToBindAddress::Absent,
         DOCKER_TIMEOUT,
     )
     .await;

@@ -30,7 +30,7 @@ use discovery::SourceName;
 use net::api_beacon;
 use problem::{Code, Error, Exit, Finding, Mark, Problem};
 
-use super::open_api;
+use super::public_api;
 use crate::{
     api_client::{
         address::{AgentEndpoint, Connection},
@@ -165,7 +165,7 @@ async fn run_all_checks(
     findings.extend(container::check_host_networking(&config, is_elsewhere).map(Finding::from));
     if let Some((running, settings)) = running.as_ref().zip(settings) {
         findings
-            .extend(open_api::public_api_warning(&running.overview, settings).map(Finding::from));
+            .extend(public_api::public_api_warning(&running.overview, settings).map(Finding::from));
     }
     if running.is_none() {
         findings.extend(host::check_host_resources(&config).await);

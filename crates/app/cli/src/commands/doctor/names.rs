@@ -13,7 +13,7 @@ use std::{
 };
 
 use config::Config;
-use discovery::docker::{ClientContainer, GatewayPresence, client_containers};
+use discovery::docker::{ClientContainer, RouteToBindAddress, client_containers};
 use problem::{Finding, Problem};
 
 use super::{agent::RunningAgent, gateways::create_network_command};
@@ -73,7 +73,7 @@ pub(super) async fn check_dns_names(config: &Config, running: &RunningAgent) -> 
     let clients = client_containers(
         &config.docker,
         config.bind_ip,
-        GatewayPresence::Present,
+        RouteToBindAddress::Present,
         DOCKER_TIMEOUT,
     );
     let clients = clients.await.ok()?.into_iter().take(TESTED_CONTAINERS_MAX);

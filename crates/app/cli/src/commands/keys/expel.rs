@@ -5,7 +5,7 @@ use clap::Args;
 use problem::{Error, Exit, shell_quote};
 use sys::text::{format_list_up_to, pluralize};
 
-use super::key_agent::LocalAgentHandle;
+use super::local_agent::LocalAgentHandle;
 use crate::{
     api_client::address::Connection,
     terminal::{output::Output, text::short_fingerprints},

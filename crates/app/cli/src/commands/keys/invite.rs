@@ -17,7 +17,7 @@ use keys::{
     commands::{GuestRequest, InvitationRequest, JoinLineChange},
     guest_line::GuestJoinLine,
     roster::{GUEST_NAME_PREFIX, INVITATION_USES_MAX},
-    token::{InvitationCredentials, JoinToken, Secret, TOKEN_ENV_VAR},
+    token::{InvitationCredentials, InvitationSecret, JoinToken, TOKEN_ENV_VAR},
 };
 use net::host_key::fingerprint_of;
 use problem::{Error, Exit, shell_quote};
@@ -27,7 +27,7 @@ use sys::{
 };
 use zeroize::Zeroizing;
 
-use super::{join::send_join_line, key_agent::LocalAgentHandle};
+use super::{join::send_join_line, local_agent::LocalAgentHandle};
 use crate::{
     api_client::address::Connection,
     commands::drain::parse_duration_up_to,
@@ -120,7 +120,7 @@ pub(crate) async fn run(
     let running = ensure_cluster_key(running, options, flags)
         .await?
         .require_join_line()?;
-    crate::commands::open_api::warn_if_api_is_public(&running.agent).await;
+    crate::commands::public_api::warn_if_api_is_public(&running.agent).await;
     match options.guest {
         true => invite_guest(options, &running, output).await,
         false => invite_host(options, &running, output).await,
@@ -184,7 +184,7 @@ async fn invite_guest(
     let seeds = [options.via.clone(), running.seeds()].concat();
     let line = GuestJoinLine::new(running.config.cluster_name.clone(), seeds).map_err(rng_error)?;
     let (fingerprint, only) = (line.fingerprint(), GuestScope(options.only.clone()));
-    let random_name = || format!("{GUEST_NAME_PREFIX}{}", &fingerprint.short()[..6]);
+    let random_name = || format!("{GUEST_NAME_PREFIX}{}", &fingerprint.to_short_hex()[..6]);
     let ttl = options.ttl.unwrap_or(DEFAULT_GUEST_INVITE_TTL);
     let order = GuestRequest {
         fingerprint,
@@ -227,7 +227,7 @@ async fn invite_host(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let (secret, ttl) = (
-        Secret::new().map_err(rng_error)?,
+        InvitationSecret::new().map_err(rng_error)?,
         options.ttl.unwrap_or(DEFAULT_HOST_INVITE_TTL),
     );
     let order = InvitationRequest {

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 
 use super::{
     join_token::systemd_config_with_key,
-    key_agent::{LocalAgentHandle, POLL_INTERVAL, state_directory},
+    local_agent::{LocalAgentHandle, POLL_INTERVAL, state_directory},
     unreachable_members,
 };
 use crate::{

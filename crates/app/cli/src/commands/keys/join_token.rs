@@ -25,7 +25,7 @@ use config::{
 };
 use keys::{
     join::key_probe::{ProbeTarget, member_accepts_key},
-    key_document::{KeyDocument, Protection, StoredKeys},
+    key_document::{EncryptionMode, KeyDocument, StoredKeys},
     key_file::{self, GossipKeys},
     rotation::new_key,
     store::{join_line_file::JOIN_LINE_FILE_NAME, state_files},
@@ -34,7 +34,7 @@ use keys::{
 use problem::{Error, Exit, shell_quote};
 use sys::files::private_directory;
 
-use super::key_agent::{
+use super::local_agent::{
     LocalAgentHandle, OTHER_STATE_DIRECTORY_TEXT, format_seeds, keys_file_error, state_directory,
 };
 use crate::{
@@ -163,7 +163,10 @@ pub(super) async fn systemd_config_with_key(
     let Some(place) = settings.written_key_location() else {
         return Ok(None);
     };
-    if matches!(packaged.role, ServiceRole::Beside | ServiceRole::Other) {
+    if matches!(
+        packaged.role,
+        ServiceRole::ManualAgentPlanned | ServiceRole::OtherAgentRunning
+    ) {
         print_message(&format!(
             "this line is not made from the key in {place}, which only sidecar.service uses"
         ));
@@ -396,7 +399,7 @@ fn build_token(keys: &KeyDocument, config: &Config, seeds: Vec<String>) -> JoinT
     JoinToken {
         key: keys.primary().clone(),
         is_invitation: false,
-        is_open: keys.protection != Protection::Private,
+        is_open: keys.protection != EncryptionMode::Private,
         is_private: config.gossip_security.is_private,
         cluster_name: config.cluster_name.clone(),
         seeds,
@@ -435,7 +438,7 @@ fn load_or_create_keys(directory: &Path, is_open: bool) -> Result<KeyDocument, E
     // If the cluster gossips in plain text, ignore stored keys that require encryption. They are
     // leftovers: an agent that started with them would lose contact, and other hosts may have newer
     // ones.
-    if let Some(keys) = keys.filter(|keys| !is_open || keys.protection == Protection::Open) {
+    if let Some(keys) = keys.filter(|keys| !is_open || keys.protection == EncryptionMode::Open) {
         return Ok(keys);
     }
     let key = new_key().map_err(|error| Error::msg(error.to_string()))?;
@@ -524,7 +527,7 @@ mod tests {
         let stopped = host.token().await;
         assert!(stopped.is_open && stopped.key == open.key);
         assert_eq!(host.keys(), before);
-        let private = KeyDocument::from_token(&open).with_protection(Protection::Private);
+        let private = KeyDocument::from_token(&open).with_protection(EncryptionMode::Private);
         host.store(private);
         let before = host.keys();
         assert!(!host.token().await.is_open);
@@ -541,7 +544,7 @@ mod tests {
         // Another host has stored the earlier keys.
         let other = OwnHost::new();
         other.start(&earlier);
-        assert_eq!(other.start(&now).protection, Protection::Open);
+        assert_eq!(other.start(&now).protection, EncryptionMode::Open);
     }
 
     #[tokio::test]

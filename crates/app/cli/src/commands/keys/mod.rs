@@ -6,5 +6,5 @@ pub(super) mod expel;
 pub(super) mod invite;
 pub(super) mod join;
 pub(super) mod join_token;
-mod key_agent;
+mod local_agent;
 mod unreachable_members;

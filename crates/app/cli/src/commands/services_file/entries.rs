@@ -11,7 +11,7 @@ pub(super) type PortsByName = BTreeMap<(String, &'static str), u16>;
 
 /// The named ports to write, and a message for each omitted service that gives the reason.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Entries {
+pub(super) struct PortNameEntries {
     pub(super) ports: PortsByName,
     pub(super) left_out: BTreeSet<String>,
 }
@@ -22,15 +22,15 @@ pub(super) struct Entries {
 /// If several services claim a port, the one that the agent routes gets it. If the port has no
 /// route, the oldest claim wins, ignoring claims that the agent has excluded in favour of another
 /// service.
-pub(super) fn build_entries(instances: &Instances, routes: &Routes) -> Entries {
-    let mut entries = Entries::default();
+pub(super) fn build_entries(instances: &Instances, routes: &Routes) -> PortNameEntries {
+    let mut entries = PortNameEntries::default();
     add_protocol_entries(&mut entries, Protocol::Tcp, instances, routes);
     add_protocol_entries(&mut entries, Protocol::Udp, instances, routes);
     entries
 }
 
 fn add_protocol_entries(
-    entries: &mut Entries,
+    entries: &mut PortNameEntries,
     protocol: Protocol,
     instances: &Instances,
     routing: &Routes,

@@ -23,7 +23,7 @@ use std::{
 
 use block::{SurroundingContent, format_block};
 use clap::Args;
-use entries::{Entries, build_entries};
+use entries::{PortNameEntries, build_entries};
 use problem::{Error, Exit};
 use replace::{ReplaceOutcome, replace};
 use tokio::time::timeout;
@@ -81,7 +81,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     until_interrupted(keep_file_updated(&agent, &mut file)).await
 }
 
-async fn fetch_entries(agent: &AgentClient) -> Result<Entries, Error> {
+async fn fetch_entries(agent: &AgentClient) -> Result<PortNameEntries, Error> {
     let overview = agent.overview().await?;
     let routes = agent.routes().await?;
     if routes.routes.is_empty() && routes.udp_routes.is_empty() && !overview.status.ready {
@@ -145,7 +145,7 @@ struct ServicesFile<'a> {
 }
 
 impl ServicesFile<'_> {
-    fn update(&mut self, entries: &Entries) -> Result<(), Error> {
+    fn update(&mut self, entries: &PortNameEntries) -> Result<(), Error> {
         let path = self.path.display().to_string();
         let failed = |error: io::Error| Error::msg(format!("cannot write {path}: {error}"));
         for _ in 0..WRITE_ATTEMPTS_MAX {

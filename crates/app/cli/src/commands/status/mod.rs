@@ -14,7 +14,7 @@ use api::schema::{ClusterProblems, Hosts, Instances, Services, encode};
 use clap::Args;
 use problem::{Error, Exit, Problem};
 
-use self::report::{Report, StatusInputs};
+use self::report::{StatusReport, StatusResponses};
 use super::{services::describe_failed_checks, traffic::FailingTraffic};
 use crate::{
     api_client::{address::Connection, agent::AgentClient, staleness},
@@ -41,7 +41,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         &documents.instances,
     )
     .await;
-    let report = Report::build(&documents, &agent.endpoint);
+    let report = StatusReport::build(&documents, &agent.endpoint);
     if options.json {
         output.json(&staleness::mark_if_stale(
             &encode(&report),
@@ -61,7 +61,7 @@ pub(super) async fn cluster_warning(agent: &AgentClient) -> Option<Problem> {
 }
 
 /// Fetches everything except the descriptions of failed health checks.
-async fn fetch_inputs(agent: &AgentClient) -> Result<StatusInputs, Error> {
+async fn fetch_inputs(agent: &AgentClient) -> Result<StatusResponses, Error> {
     // Fetch these first: they wait for unresponsive hosts, and the catalog may change meanwhile.
     let (local, cluster, failing) = tokio::join!(
         agent.probed_local_status(),
@@ -81,7 +81,7 @@ async fn fetch_inputs(agent: &AgentClient) -> Result<StatusInputs, Error> {
             ..ClusterProblems::default()
         })
     });
-    Ok(StatusInputs {
+    Ok(StatusResponses {
         overview,
         local,
         cluster: cluster.unwrap_or_default(),

@@ -24,7 +24,7 @@ use crate::{
 
 /// All API responses that `sidecar status` has fetched.
 #[derive(Debug, Default)]
-pub(super) struct StatusInputs {
+pub(super) struct StatusResponses {
     pub(super) overview: Overview,
     pub(super) local: Local,
     pub(super) cluster: ClusterProblems,
@@ -38,7 +38,7 @@ pub(super) struct StatusInputs {
     pub(super) bound: Vec<SocketAddr>,
 }
 
-impl StatusInputs {
+impl StatusResponses {
     /// Whether a running deploy explains why a service lacks instances.
     fn is_being_replaced(&self, name: &str) -> bool {
         self.cluster.replacing.contains(name)
@@ -55,7 +55,7 @@ impl StatusInputs {
 
 /// The result of `sidecar status`. Its JSON keys may be added to, but never changed.
 #[derive(Debug, Serialize)]
-pub(super) struct Report<'a> {
+pub(super) struct StatusReport<'a> {
     pub(super) overview: &'a Overview,
     /// This host's gossip address.
     pub(super) address: Option<&'a str>,
@@ -76,9 +76,9 @@ pub(super) struct Report<'a> {
     pub(super) hints: Vec<Finding>,
 }
 
-impl<'a> Report<'a> {
-    pub(super) fn build(documents: &'a StatusInputs, place: &AgentEndpoint) -> Self {
-        let StatusInputs {
+impl<'a> StatusReport<'a> {
+    pub(super) fn build(documents: &'a StatusResponses, place: &AgentEndpoint) -> Self {
+        let StatusResponses {
             overview, services, ..
         } = documents;
         let own = documents.hosts.iter().find(|host| host.own);
@@ -144,7 +144,7 @@ impl<'a> Report<'a> {
 
 /// Returns one warning that summarises the problems of the rest of the cluster, which this host's
 /// agent does not list as its own.
-pub(super) fn cluster_warning(documents: &StatusInputs) -> Option<Problem> {
+pub(super) fn cluster_warning(documents: &StatusResponses) -> Option<Problem> {
     let count = host_state_problems(documents).len()
         + service_problems(documents).len()
         + member_problems(documents).count();
@@ -180,7 +180,7 @@ fn prefix_with_hosts(ClusterProblem { hosts, mut problem }: ClusterProblem) -> P
 
 /// Returns the web UI's URL. The user's browser is seldom on the agent's host, so prefers the
 /// host's own address to loopback if the API listens on it.
-fn web_ui_url(place: &AgentEndpoint, own: Option<IpAddr>, documents: &StatusInputs) -> String {
+fn web_ui_url(place: &AgentEndpoint, own: Option<IpAddr>, documents: &StatusResponses) -> String {
     let is_open =
         |bound: &&SocketAddr| bound.ip().is_unspecified() && bound.port() == place.address.port;
     let own = own.filter(|_| place.is_this_host());
@@ -192,7 +192,7 @@ fn web_ui_url(place: &AgentEndpoint, own: Option<IpAddr>, documents: &StatusInpu
     }
 }
 
-fn hosts_by_project(documents: &StatusInputs) -> BTreeMap<&str, BTreeMap<&str, BTreeSet<&str>>> {
+fn hosts_by_project(documents: &StatusResponses) -> BTreeMap<&str, BTreeMap<&str, BTreeSet<&str>>> {
     let mut projects = BTreeMap::<_, BTreeMap<_, BTreeSet<_>>>::new();
     let services = documents
         .services
@@ -231,7 +231,7 @@ fn hosts_by_project(documents: &StatusInputs) -> BTreeMap<&str, BTreeMap<&str, B
 
 /// Returns all problems, with likely causes before their effects: first those of this host, then
 /// those of other hosts, then those of services.
-fn ordered_problems(documents: &StatusInputs) -> Vec<ClusterProblem> {
+fn ordered_problems(documents: &StatusResponses) -> Vec<ClusterProblem> {
     let status = &documents.overview.status;
     let unready = (!status.ready).then(|| {
         Problem::failed("agent", "the agent is not ready")
@@ -270,14 +270,14 @@ fn ordered_problems(documents: &StatusInputs) -> Vec<ClusterProblem> {
     problems
 }
 
-fn member_problems(documents: &StatusInputs) -> impl Iterator<Item = &ClusterProblem> {
+fn member_problems(documents: &StatusResponses) -> impl Iterator<Item = &ClusterProblem> {
     let reported = documents.cluster.problems.iter();
     reported.filter(|entry| !is_redundant_check_warning(&entry.problem, documents))
 }
 
 /// Whether a health check warning is redundant, because the report already gives the same cause for
 /// its service, or because a running deploy is replacing that service.
-fn is_redundant_check_warning(problem: &Problem, documents: &StatusInputs) -> bool {
+fn is_redundant_check_warning(problem: &Problem, documents: &StatusResponses) -> bool {
     if problem.part != "check" || problem.severity == Severity::Failed {
         return false;
     }
@@ -303,7 +303,7 @@ fn is_redundant_check_warning(problem: &Problem, documents: &StatusInputs) -> bo
     })
 }
 
-fn host_state_problems(documents: &StatusInputs) -> Vec<Problem> {
+fn host_state_problems(documents: &StatusResponses) -> Vec<Problem> {
     let with_state =
         |state| Vec::from_iter(documents.hosts.iter().filter(|host| host.state == state));
     let names = |hosts: &[&Host]| {
@@ -345,8 +345,8 @@ fn host_state_problems(documents: &StatusInputs) -> Vec<Problem> {
         .collect()
 }
 
-fn service_problems(documents: &StatusInputs) -> Vec<Problem> {
-    let StatusInputs {
+fn service_problems(documents: &StatusResponses) -> Vec<Problem> {
+    let StatusResponses {
         services, failing, ..
     } = documents;
     let about = |name: &str, problem: Problem| {

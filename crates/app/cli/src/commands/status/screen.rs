@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use problem::Finding;
 use sys::text::pluralize;
 
-use super::report::Report;
+use super::report::StatusReport;
 use crate::terminal::{
     finding::status_symbol,
     output::{Colour, Output},
@@ -24,7 +24,7 @@ const PROBLEM_ROWS_MAX: usize = 4;
 /// Width of the label column in the header rows.
 const LABEL_COLUMNS: usize = 8;
 
-pub(super) fn screen_lines(report: &Report<'_>, output: &Output) -> Vec<String> {
+pub(super) fn screen_lines(report: &StatusReport<'_>, output: &Output) -> Vec<String> {
     let width = match output.is_terminal() {
         true => output.width,
         false => PIPE_WIDTH_COLUMNS,
@@ -78,7 +78,7 @@ pub(super) fn screen_lines(report: &Report<'_>, output: &Output) -> Vec<String> 
     lines
 }
 
-fn header_lines(report: &Report<'_>, output: &Output) -> Vec<String> {
+fn header_lines(report: &StatusReport<'_>, output: &Output) -> Vec<String> {
     let overview = report.overview;
     let mut host = overview.hostname.clone();
     host.extend(report.address.map(|address| format!(" at {address}")));
@@ -128,7 +128,7 @@ fn header_lines(report: &Report<'_>, output: &Output) -> Vec<String> {
 }
 
 /// Returns one line for each group of a project's services that run on the same hosts.
-fn project_lines(report: &Report<'_>) -> Vec<String> {
+fn project_lines(report: &StatusReport<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     for (project, services) in &report.projects {
         let mut by_hosts = BTreeMap::<_, Vec<String>>::new();

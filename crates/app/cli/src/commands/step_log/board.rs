@@ -12,14 +12,14 @@ const ROWS_MAX: usize = 2000;
 #[derive(Debug, Default)]
 pub(super) struct ProgressBoard {
     /// The rows, in the order of their first steps.
-    rows: Vec<Row>,
+    rows: Vec<BoardRow>,
     /// For each host that is waiting between steps: its name, and a line that says what it waits
     /// for. The entry is removed at the host's next step.
     waits: Vec<(String, String)>,
 }
 
 #[derive(Debug)]
-struct Row {
+struct BoardRow {
     host: String,
     subject: String,
     /// The action, if this row is a build or a pull, which covers several services.
@@ -69,12 +69,12 @@ impl ProgressBoard {
         host: &str,
         subject: String,
         image_action: Option<&'static str>,
-    ) -> &mut Row {
+    ) -> &mut BoardRow {
         let known = self.rows.iter().position(|row| {
             row.host == host && row.subject == subject && row.image_action == image_action
         });
         let position = known.unwrap_or_else(|| {
-            self.rows.push(Row {
+            self.rows.push(BoardRow {
                 host: host.to_owned(),
                 subject,
                 image_action,
@@ -127,7 +127,7 @@ fn row_label(service: &str) -> String {
     }
 }
 
-impl Row {
+impl BoardRow {
     fn update(&mut self, step: &StepLine<'_>, now: Instant) {
         step.text.clone_into(&mut self.text);
         if step.sign == StepStatus::Running {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, env, path::Path};
 use compose::files::git;
 use multi_host::plan::{
     Host,
-    versions::{Rollback, downgrade_note},
+    versions::{RollbackAdvice, downgrade_note},
 };
 use problem::{Error, Exit, shell_quote};
 
@@ -14,7 +14,7 @@ use problem::{Error, Exit, shell_quote};
 pub(super) fn with_next_step(
     mut error: Error,
     hosts: &[Host],
-    rollback: &Rollback,
+    rollback: &RollbackAdvice,
     checkout: &Path,
 ) -> Error {
     let problem = &mut error.problem;
@@ -35,7 +35,7 @@ pub(super) fn with_next_step(
 
 /// Returns the advice after a failed deploy. `--no-jobs` is suggested only for a rollback: skipping
 /// a new migration would run the new code on the old schema.
-fn next_step(old_commit: Option<&str>, rollback: &Rollback, has_older_jobs: bool) -> String {
+fn next_step(old_commit: Option<&str>, rollback: &RollbackAdvice, has_older_jobs: bool) -> String {
     let note = downgrade_note(&rollback.stateful);
     let repair = match old_commit {
         Some(old) if has_older_jobs => format!(
@@ -60,7 +60,7 @@ fn next_step(old_commit: Option<&str>, rollback: &Rollback, has_older_jobs: bool
     }
 }
 
-pub(super) fn interrupted_message(hosts: &[Host], rollback: &Rollback) -> String {
+pub(super) fn interrupted_message(hosts: &[Host], rollback: &RollbackAdvice) -> String {
     let text = format!(
         "the deploy was interrupted; to finish it, run `{}`",
         current_command_line()
@@ -106,7 +106,8 @@ mod tests {
     fn only_a_rollback_is_advised_to_skip_jobs() {
         for is_older in [false, true] {
             assert_eq!(
-                next_step(Some("1a2b3c4"), &Rollback::default(), is_older).contains("--no-jobs"),
+                next_step(Some("1a2b3c4"), &RollbackAdvice::default(), is_older)
+                    .contains("--no-jobs"),
                 is_older
             );
         }

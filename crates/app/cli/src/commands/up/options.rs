@@ -73,7 +73,7 @@ impl Target {
         &self,
         checkout: &Checkout,
         opening: &SessionOptions,
-        line: ssh::Printer,
+        line: ssh::LinePrinter,
     ) -> Result<Hosts, Error> {
         let reporter = Reporter {
             line,

@@ -274,7 +274,7 @@ proptest! {
             let mut deadlines = Vec::new();
             for host in view.hosts.values() {
                 prop_assert!(!host.entries.is_empty());
-                let presence = state.presence(&host.name);
+                let presence = state.host_membership(&host.name);
                 for (id, entry) in &host.entries {
                     prop_assert_eq!(&**id, &*entry.record.id);
                     if entry.lifetime(presence).is_some() {

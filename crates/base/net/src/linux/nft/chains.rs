@@ -37,7 +37,7 @@ pub struct BaseChain<'a> {
 ///
 /// # Errors
 /// If the netlink request fails, for example without `CAP_NET_ADMIN`.
-pub fn list(take: &mut dyn FnMut(BaseChain<'_>)) -> Result<(), NetlinkError> {
+pub fn for_each_base_chain(take: &mut dyn FnMut(BaseChain<'_>)) -> Result<(), NetlinkError> {
     let request = (
         NFNL_SUBSYS_NFTABLES << 8 | u16::from(kind::NFT_MSG_GETCHAIN),
         NLM_F_DUMP,

@@ -79,7 +79,7 @@ impl ExpressionWriter<'_, '_> {
     }
 
     /// Appends a condition: the packet's destination socket is bound to the wildcard address.
-    pub fn is_for_wildcard_socket(&mut self) -> &mut Self {
+    pub fn match_wildcard_socket(&mut self) -> &mut Self {
         self.add("socket", |attributes| {
             // Key 2 is `NFT_SOCKET_WILDCARD`.
             attributes.put_u32(1, 2);
@@ -114,7 +114,7 @@ impl ExpressionWriter<'_, '_> {
     }
 
     /// Appends a condition: all of `bits` are set in the byte loaded into the first register.
-    pub fn has_bits(&mut self, bits: u8) -> &mut Self {
+    pub fn match_bits(&mut self, bits: u8) -> &mut Self {
         self.add("bitwise", |attributes| {
             attributes.put_u32(1, FIRST_REGISTER);
             attributes.put_u32(2, FIRST_REGISTER);
@@ -126,7 +126,7 @@ impl ExpressionWriter<'_, '_> {
     }
 
     /// Appends a condition: the named set contains the value loaded into the registers.
-    pub fn is_in_set(&mut self, set: &str) -> &mut Self {
+    pub fn match_in_set(&mut self, set: &str) -> &mut Self {
         self.add("lookup", |attributes| {
             attributes.put_string(1, set);
             attributes.put_u32(2, FIRST_REGISTER);

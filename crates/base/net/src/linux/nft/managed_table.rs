@@ -6,7 +6,7 @@ use crate::linux::netlink::{NLM_F_CREATE, attributes::AttributeWriter};
 use super::{
     batch::{Batch, kind},
     socket::{NftConnection, NftError},
-    table::{Elements, Rules, Ruleset, read_elements, read_rules},
+    table::{RuleIdentities, Ruleset, SetElements, read_elements, read_rules},
 };
 
 /// An nf_tables table that is kept in a desired state.
@@ -21,9 +21,9 @@ pub struct ManagedTable {
     /// The nf_tables generation at which the table was last known to be correct; `None` if its
     /// state is unknown.
     generation: Option<u32>,
-    rules: Rules,
+    rules: RuleIdentities,
     /// The desired elements; `None` if the table should not exist.
-    elements: Option<Elements>,
+    elements: Option<SetElements>,
 }
 
 impl ManagedTable {
@@ -34,13 +34,13 @@ impl ManagedTable {
             fill,
             nft: None,
             generation: None,
-            rules: Rules::new(),
+            rules: RuleIdentities::new(),
             elements: None,
         }
     }
 
     /// Updates the table to have exactly these elements; `None` deletes the table.
-    pub fn update(&mut self, wanted: Option<Elements>) -> Result<(), NftError> {
+    pub fn update(&mut self, wanted: Option<SetElements>) -> Result<(), NftError> {
         let before = std::mem::replace(&mut self.elements, wanted);
         if self.generation.is_some() && before == self.elements {
             return Ok(());
@@ -65,7 +65,7 @@ impl ManagedTable {
     }
 
     /// Like [`Self::update`], unless another process has replaced the table.
-    pub fn update_if_owned(&mut self, wanted: Option<Elements>) -> Result<(), NftError> {
+    pub fn update_if_owned(&mut self, wanted: Option<SetElements>) -> Result<(), NftError> {
         if self.is_unchanged()? {
             return self.update(wanted);
         }
@@ -125,7 +125,7 @@ impl ManagedTable {
             .map(|element| (kind::NFT_MSG_NEWSETELEM, element));
         let commits = self.commit(batch, added)?;
         self.rules = if wanted.is_none() {
-            Rules::new()
+            RuleIdentities::new()
         } else {
             read_rules(self.nft_connection()?, table)?
         };
@@ -137,7 +137,7 @@ impl ManagedTable {
     }
 
     /// Adds and deletes the elements that differ.
-    fn apply_diff(&mut self, before: &Elements, wanted: &Elements) -> Result<(), NftError> {
+    fn apply_diff(&mut self, before: &SetElements, wanted: &SetElements) -> Result<(), NftError> {
         let left = before
             .iter()
             .filter(|(key, value)| wanted.get(*key) != Some(value));

@@ -34,10 +34,10 @@ pub const PROTOCOL_AND_PORT_TYPE: DataType =
 
 /// The elements of an nf_tables map or set: keys and values in register layout. In a set, the
 /// values are empty.
-pub type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
+pub type SetElements = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Chain, handle and comment of each rule, as the kernel encodes them.
-pub type Rules = Vec<[Option<Vec<u8>>; 3]>;
+pub type RuleIdentities = Vec<[Option<Vec<u8>>; 3]>;
 
 /// Writes the expressions of a rule.
 pub type RuleWriter<'a> = dyn Fn(&mut ExpressionWriter<'_, '_>) + 'a;
@@ -202,12 +202,12 @@ pub fn decode_socket_address(bytes: &[u8]) -> Option<SocketAddr> {
 }
 
 /// Reads the rules of a table.
-pub fn read_rules(nft: &mut NftConnection, table: &str) -> Result<Rules, NftError> {
+pub fn read_rules(nft: &mut NftConnection, table: &str) -> Result<RuleIdentities, NftError> {
     let question = |attributes: &mut AttributeWriter<'_>| attributes.put_string(1, table);
     nft.dump(
         kind::NFT_MSG_GETRULE,
         question,
-        |rules: &mut Rules, rule| {
+        |rules: &mut RuleIdentities, rule| {
             rules.push([2, 3, 7].map(|number| rule.get_bytes(number).map(<[u8]>::to_vec)));
         },
     )
@@ -218,7 +218,7 @@ pub fn read_elements(
     nft: &mut NftConnection,
     table: &str,
     set: &str,
-) -> Result<Elements, NftError> {
+) -> Result<SetElements, NftError> {
     let question = |attributes: &mut AttributeWriter<'_>| {
         attributes.put_string(1, table);
         attributes.put_string(2, set);
@@ -226,7 +226,7 @@ pub fn read_elements(
     nft.dump(
         kind::NFT_MSG_GETSETELEM,
         question,
-        |all: &mut Elements, list| {
+        |all: &mut SetElements, list| {
             for (_, element) in list.get_nested(3).into_iter().flatten() {
                 let element = AttributeReader::new(element);
                 let part = |number| Some(element.get_nested(number)?.get_bytes(1)?.to_vec());

@@ -132,7 +132,7 @@ async fn first_envoy_gets_the_resources_that_were_only_counted() {
         bind: [127, 0, 0, 1].into(),
         hostnames: None,
         settings_file: None,
-        is_needed: false,
+        is_main_plane: false,
     });
     plane.server = Server::start().await.server;
     let web = test_data::service("far", "1", "web", &[(80, 8080)]);
@@ -144,7 +144,7 @@ async fn first_envoy_gets_the_resources_that_were_only_counted() {
     };
     plane.apply(&Arc::new(view)).await;
     let status = plane.server.status.current();
-    assert!(status.routing && plane.composer.resources().is_none());
+    assert!(status.routing && plane.resource_builder.resources().is_none());
     assert_eq!(status.resources["listener"], 1);
 
     let endpoint = Channel::from_shared(format!("http://{}", plane.server.address));

@@ -22,7 +22,7 @@ pub(super) type ResourceChange = (Arc<str>, Option<Arc<Resource>>);
 
 /// What the xDS client holds under one resource name.
 #[derive(Debug, Clone)]
-pub(super) enum ClientState {
+pub(super) enum ClientResourceState {
     /// The client has accepted this resource on the current stream.
     Resource(Arc<Resource>),
     /// The client got the resource on an earlier stream, and reported this version.
@@ -31,7 +31,7 @@ pub(super) enum ClientState {
     Nothing,
 }
 
-impl ClientState {
+impl ClientResourceState {
     pub(super) fn version(&self) -> Option<&str> {
         match self {
             Self::Resource(resource) => Some(&resource.version),
@@ -52,7 +52,7 @@ pub(super) struct RejectedResource {
 
 /// What one xDS client subscribes to, has accepted and has rejected, for one resource type.
 #[derive(Debug, Default)]
-pub(super) struct TypeState {
+pub(super) struct ResourceTypeState {
     kind: ResourceType,
     pub(super) is_subscribed: bool,
     /// [`Request::version`] of the first request.
@@ -62,7 +62,7 @@ pub(super) struct TypeState {
     /// Names that the client subscribes to explicitly, so that it must learn if there is no such
     /// resource.
     pub(super) names: BTreeSet<Arc<str>>,
-    pub(super) client: BTreeMap<Arc<str>, ClientState>,
+    pub(super) client: BTreeMap<Arc<str>, ClientResourceState>,
     /// Names in a rejected response. The client may have applied some of them nevertheless.
     pub(super) uncertain: BTreeSet<Arc<str>>,
     /// Names of the resources for which the client may have an outdated version.
@@ -82,7 +82,7 @@ pub(super) struct TypeState {
     pub(super) waiting: BTreeMap<Arc<str>, Instant>,
 }
 
-impl TypeState {
+impl ResourceTypeState {
     pub(super) fn new(kind: ResourceType) -> Self {
         Self {
             kind,
@@ -229,7 +229,7 @@ impl TypeState {
         for (name, version) in request.initial {
             let name: Arc<str> = name.into();
             self.client
-                .insert(name.clone(), ClientState::Version(version));
+                .insert(name.clone(), ClientResourceState::Version(version));
             self.dirty.insert(name);
         }
         if !is_first {
@@ -263,10 +263,11 @@ impl TypeState {
             }
             match resource {
                 Some(resource) => {
-                    self.client.insert(name, ClientState::Resource(resource));
+                    self.client
+                        .insert(name, ClientResourceState::Resource(resource));
                 }
                 None if self.names.contains(&name) => {
-                    self.client.insert(name, ClientState::Nothing);
+                    self.client.insert(name, ClientResourceState::Nothing);
                 }
                 None => {
                     self.client.remove(&name);

@@ -22,7 +22,7 @@ const DELETIONS_PER_CHECK_MAX: usize = 500;
 /// the ServicePorts without a pool.
 pub(super) async fn apply_plan(
     session: &mut AdminSession,
-    mut plan: plan::Plan,
+    mut plan: plan::CommandPlan,
     observed: &mut ObservedState,
     wanted: &DesiredBackends,
     scope: ReconcileScope,

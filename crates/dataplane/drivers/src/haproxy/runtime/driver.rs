@@ -33,9 +33,8 @@ use crate::haproxy::{
     error::HaproxyError,
     process::HaproxyProcess,
     reconciliation::{HaproxyContext, ReconcileScope},
-    signals,
+    servable_routes, signals,
     socket::AdminSession,
-    without_self_loops,
 };
 use sys::backoff::Backoff;
 use sys::lock;
@@ -112,8 +111,7 @@ impl RuntimeMode {
         scope: ReconcileScope,
     ) -> Result<(), HaproxyError> {
         if scope == ReconcileScope::Change {
-            self.desired =
-                plan::to_desired_backends(&without_self_loops(&view.routes, haproxy.bind));
+            self.desired = plan::to_desired_backends(&servable_routes(&view.routes, haproxy.bind));
             self.reserved = ports_needed_by_containers(view);
             self.reserved.extend(&self.own_ports);
         }
@@ -404,7 +402,7 @@ impl RuntimeMode {
 
     /// Stops controlling HAProxy. It keeps running, or drains and exits if the agent leaves the
     /// cluster.
-    pub(in crate::haproxy) fn end(&mut self, process: &HaproxyProcess, leaving: bool) {
+    pub(in crate::haproxy) fn shut_down(&mut self, process: &HaproxyProcess, leaving: bool) {
         if let Err(error) = self.update_start_files(process) {
             warn!(%error, "cannot update HAProxy's files");
         }

@@ -22,7 +22,7 @@ use socket2::{Domain, Socket, Type};
 use super::plan::PoolKind;
 use crate::haproxy::{
     HaproxyConfig, HaproxyPools,
-    capacity::{Capacity, ProcessLimits},
+    capacity::{ConnectionCapacity, ProcessLimits},
     error::HaproxyError,
 };
 
@@ -140,7 +140,7 @@ impl Layout {
             }
             count
         };
-        let Capacity {
+        let ConnectionCapacity {
             connections,
             threads,
         } = limits.capacity(open.len() as u64, CONNECTIONS_MAX);

@@ -266,7 +266,7 @@ impl fmt::Display for RuntimeCommand {
 
 /// Commands to send, in this order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Plan {
+pub(super) struct CommandPlan {
     /// Commands that establish the desired state.
     pub(super) changes: Vec<RuntimeCommand>,
     /// Commands that delete disabled servers. Each may have to wait for the server's last
@@ -281,8 +281,8 @@ pub(super) struct Plan {
 ///
 /// New servers are added before the port map points to their pool, and a port's map entry is
 /// removed before its last server. A ServicePort keeps its pool, even if all its endpoints change.
-pub(super) fn plan_commands(observed: &ObservedState, wanted: &DesiredBackends) -> Plan {
-    let mut plan = Plan::default();
+pub(super) fn plan_commands(observed: &ObservedState, wanted: &DesiredBackends) -> CommandPlan {
+    let mut plan = CommandPlan::default();
     let placed = assign_pools(observed, wanted, &mut plan.unplaced);
     let (mut adding, mut mapping, mut removing) = (Vec::new(), Vec::new(), Vec::new());
     for (port, pool) in &placed {

@@ -44,7 +44,7 @@ fn settings() -> TemplateSettings<'static> {
         group: "",
         use_hostnames: false,
         stats_socket: Path::new("/var/run/haproxy_stats.sock"),
-        capacity: Capacity {
+        capacity: ConnectionCapacity {
             connections: 4096,
             threads: None,
         },

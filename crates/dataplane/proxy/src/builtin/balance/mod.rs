@@ -34,7 +34,7 @@ use std::{
 use routes::Destination;
 
 use self::affinity::{Affinity, RendezvousScore};
-use super::{limits::Limits, upstream::Upstream};
+use super::{limits::ProxyLimits, upstream::Upstream};
 use crate::lock;
 
 /// Ejection time after the first failure, during which an endpoint is selected last; doubles with
@@ -310,7 +310,7 @@ impl EndpointPool {
     /// Records that the endpoint accepted a connection.
     pub(super) fn record_success(&self, selected: &SelectedEndpoint) {
         self.count_connection(selected);
-        self.record_reply(selected);
+        self.clear_ejection(selected);
     }
 
     /// Counts a connection whose result is not known, as with UDP.
@@ -319,8 +319,8 @@ impl EndpointPool {
     }
 
     /// Records that the endpoint can be reached, which ends its ejection.
-    pub(super) fn record_reply(&self, selected: &SelectedEndpoint) {
-        if let Some(entry) = lock(&self.inner).entry(selected) {
+    pub(super) fn clear_ejection(&self, selected: &SelectedEndpoint) {
+        if let Some(entry) = lock(&self.inner).find_entry(selected) {
             entry.ejection = None;
         }
     }
@@ -328,7 +328,7 @@ impl EndpointPool {
     /// Records that the endpoint refused or broke a connection.
     pub(super) fn record_failure(&self, selected: &SelectedEndpoint, now: Instant) {
         selected.endpoint.failures.fetch_add(1, Relaxed);
-        if let Some(entry) = lock(&self.inner).entry(selected) {
+        if let Some(entry) = lock(&self.inner).find_entry(selected) {
             entry.eject(selected.trial, now);
         }
     }
@@ -385,7 +385,7 @@ impl EndpointPool {
     }
 
     /// Closes the idle HTTP/1.1 connections, except those that a client has authenticated.
-    pub(super) fn close_idle(&self) {
+    pub(super) fn close_idle_h1_connections(&self) {
         for upstream in self.upstreams() {
             upstream.h1_pool.close_unauthenticated();
         }
@@ -437,7 +437,7 @@ impl PoolState {
 
     /// Returns the pool entry of a selected endpoint, unless it was removed (and perhaps added
     /// again) since.
-    fn entry(&mut self, selected: &SelectedEndpoint) -> Option<&mut PoolEntry> {
+    fn find_entry(&mut self, selected: &SelectedEndpoint) -> Option<&mut PoolEntry> {
         self.entries
             .iter_mut()
             .find(|entry| Arc::ptr_eq(&entry.endpoint, &selected.endpoint))
@@ -529,7 +529,7 @@ impl SelectedEndpoint {
     }
 
     /// Returns the connect timeout for this endpoint, which is longer if no other endpoint is left.
-    pub(super) fn connect_timeout(&self, limits: &Limits) -> Duration {
+    pub(super) fn connect_timeout(&self, limits: &ProxyLimits) -> Duration {
         match self.last {
             true => limits.connect_timeout_last,
             false => limits.connect_timeout,

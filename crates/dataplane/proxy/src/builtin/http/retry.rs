@@ -43,7 +43,7 @@ pub(super) enum AttemptError {
     /// Nothing was sent: the request can be sent elsewhere.
     Unsent,
     /// Like `Unsent`, because the endpoint's host does not respond.
-    Unanswered,
+    HostUnreachable,
     /// The connection accepts no more requests and has not processed this one. Another connection
     /// to the same endpoint may work.
     Stale,
@@ -62,7 +62,7 @@ impl AttemptError {
     /// Classifies an error of [`Attempt::dial`].
     pub(super) fn from_dial_error(error: &io::Error) -> Self {
         match is_host_unreachable(error) {
-            true => Self::Unanswered,
+            true => Self::HostUnreachable,
             false => Self::Unsent,
         }
     }
@@ -193,7 +193,7 @@ impl<'a> RetryState<'a> {
     }
 
     /// Returns the fields that set a cookie in the response to an attempt, if the client needs one.
-    pub(super) fn cookie_fields(
+    pub(super) fn sticky_cookie_headers(
         &self,
         attempt: &Attempt<'_>,
     ) -> Option<[(&'static str, Cow<'static, str>); 2]> {
@@ -277,7 +277,7 @@ impl<'a> RetryState<'a> {
         failure: &AttemptError,
     ) -> bool {
         let may_wait = match failure {
-            AttemptError::Unanswered => true,
+            AttemptError::HostUnreachable => true,
             AttemptError::Vanished => self.is_repeatable,
             _ => false,
         };
@@ -330,7 +330,7 @@ impl<'a> RetryState<'a> {
         failure: AttemptError,
     ) -> Result<(), ProxyError> {
         match failure {
-            AttemptError::Unsent | AttemptError::Unanswered | AttemptError::Stale => {
+            AttemptError::Unsent | AttemptError::HostUnreachable | AttemptError::Stale => {
                 self.tried.push(upstream.destination);
             }
             AttemptError::Delayed(waited) => {
@@ -397,7 +397,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::*;
-    use crate::builtin::limits::Options;
+    use crate::builtin::limits::BuiltinOptions;
 
     /// Fails a request at each attempt on a pool of four hosts. Returns the hosts that were tried,
     /// and the error for the client.
@@ -406,7 +406,7 @@ mod tests {
         let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);
         port.pool
             .replace_endpoints(&(1..=4).map(endpoint).collect());
-        let shared = ProxyState::new(&Options::default(), 1024);
+        let shared = ProxyState::new(&BuiltinOptions::default(), 1024);
         let mut attempts = RetryState::new(&port, &shared, Instant::now(), true);
         let mut hosts = Vec::new();
         loop {

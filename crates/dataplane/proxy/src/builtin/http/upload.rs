@@ -22,7 +22,7 @@ use super::{
     error_responses::ProxyError,
     retry::{Attempt, AttemptError},
 };
-use crate::builtin::{limits::Limits, tcp::copy::CopyError};
+use crate::builtin::{limits::ProxyLimits, tcp::copy::CopyError};
 
 /// Time after a response during which socket buffers may absorb data that the endpoint does not
 /// read.
@@ -43,7 +43,7 @@ pub(super) fn is_success(status: u16) -> bool {
 }
 
 /// Returns how long an upload may stall after the end of a response with this status.
-pub(super) fn stall_timeout(status: u16, limits: &Limits) -> Duration {
+pub(super) fn stall_timeout(status: u16, limits: &ProxyLimits) -> Duration {
     // Use a short timeout after an error status: some clients read the response only after they
     // have sent the whole body, and should learn of the error soon.
     if is_success(status) {

@@ -12,9 +12,9 @@ use crate::client_acl::AllowedClient;
 
 /// Start options of the data plane.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Options {
+pub struct BuiltinOptions {
     /// Limits and timeouts.
-    pub limits: Limits,
+    pub limits: ProxyLimits,
     /// Access log file, with one line of JSON per request; none by default.
     pub access_log: Option<PathBuf>,
     /// Gossip port of the agent. It distinguishes proxies in one network namespace.
@@ -33,7 +33,7 @@ pub struct Options {
 
 /// Limits and timeouts of the data plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limits {
+pub struct ProxyLimits {
     /// Connect timeout of an endpoint while another is left to try; 800 ms. Linux retransmits a
     /// lost SYN after 1 s: a longer timeout gains nothing before that.
     pub connect_timeout: Duration,
@@ -67,7 +67,7 @@ pub struct Limits {
     pub status_interval: Duration,
 }
 
-impl Default for Limits {
+impl Default for ProxyLimits {
     fn default() -> Self {
         Self {
             connect_timeout: Duration::from_millis(800),
@@ -84,7 +84,7 @@ impl Default for Limits {
     }
 }
 
-impl Limits {
+impl ProxyLimits {
     /// Idle timeout of a client's connection while other clients wait for capacity; 30.5 s.
     pub(super) fn idle_timeout_crowded(&self) -> Duration {
         self.idle_timeout / 20

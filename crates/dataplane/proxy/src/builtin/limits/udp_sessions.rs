@@ -183,7 +183,7 @@ impl SessionTable {
 
 impl SessionSlot {
     /// Records that the session has just relayed a datagram, which resets its idle time.
-    pub(in crate::builtin) fn touch(&self, now: Instant) {
+    pub(in crate::builtin) fn record_datagram(&self, now: Instant) {
         self.usage
             .last_used
             .store(self.budget.micros_since_start(now), Relaxed);
@@ -258,7 +258,7 @@ mod tests {
             let rig = Rig::new(permits, ports);
             let other = rig.admit(27_015, 0).unwrap();
             let [busy, old, young] = [1, 2, 3].map(|second| rig.admit(53, second).unwrap());
-            busy.touch(rig.at(4));
+            busy.record_datagram(rig.at(4));
             let new = rig.admit(53, 5).unwrap();
             let seats = [&other, &busy, &old, &young, &new];
             assert_eq!(evicted(seats), [false, false, true, false, false]);

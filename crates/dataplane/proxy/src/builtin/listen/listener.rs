@@ -92,7 +92,7 @@ impl Listener {
         tether: &ConnectionGroup,
     ) -> Self {
         let mut listener = Self::new_paused(socket, Intake::Direct, port, shared);
-        listener.clients.tether = Some(tether.clone());
+        listener.clients.connection_group = Some(tether.clone());
         listener
     }
 
@@ -110,7 +110,7 @@ impl Listener {
                 port: port.clone(),
                 shared: shared.clone(),
                 intake,
-                tether: None,
+                connection_group: None,
             },
             stop: CancellationToken::new(),
             task: None,
@@ -263,7 +263,7 @@ struct ClientAcceptor {
     port: Arc<ServedPort>,
     shared: Arc<ProxyState>,
     intake: Intake,
-    tether: Option<ConnectionGroup>,
+    connection_group: Option<ConnectionGroup>,
 }
 
 impl ClientAcceptor {
@@ -314,7 +314,7 @@ impl ClientAcceptor {
             return close_with_reset(client.0);
         }
         let connection = start_connection(client, &self.port, &self.shared, permit);
-        if let (Some(tether), Some(connection)) = (&self.tether, connection) {
+        if let (Some(tether), Some(connection)) = (&self.connection_group, connection) {
             tether.track(connection);
         }
     }

@@ -36,7 +36,7 @@ const TCP_HANDSHAKE_GRACE: Duration = Duration::from_millis(20);
 
 /// Open sockets by ServicePort.
 #[derive(Debug, Default)]
-pub struct Listeners {
+pub struct ListeningSockets {
     /// Listening TCP sockets.
     pub tcp: BTreeMap<u16, std::net::TcpListener>,
     /// UDP sockets.
@@ -53,25 +53,25 @@ pub(in crate::builtin) struct PortTable {
     pub(in crate::builtin) secondary_bind: Option<IpAddr>,
     shared: Arc<ProxyState>,
     opener: SocketOpener,
-    entries: BTreeMap<PortKey, PortEntry>,
+    entries: BTreeMap<PortKey, PortListeners>,
     /// Ports whose service has no instance to route to: see [`Routes::vacant`].
     vacant: Arc<BTreeMap<PortKey, PortPlacement>>,
     /// Ports in tcp mode that are no longer in the routes, each with the time of its removal.
-    held: BTreeMap<PortKey, (PortPlacement, Instant)>,
+    recently_removed: BTreeMap<PortKey, (PortPlacement, Instant)>,
     /// Sockets inherited from the previous proxy, kept until the first routes are applied.
-    inherited: Listeners,
+    inherited: ListeningSockets,
     /// UDP sockets that no longer receive, but still send the last replies of their sessions.
     replying: Vec<(Arc<ServedPort>, Arc<ServiceSocket>)>,
 }
 
 /// One ServicePort with its listeners and their state.
 #[derive(Debug)]
-pub(in crate::builtin) struct PortEntry {
+pub(in crate::builtin) struct PortListeners {
     pub(in crate::builtin) port: Arc<ServedPort>,
     placement: PortPlacement,
     listener: Option<Listener>,
     state: ListenState,
-    twin: SecondaryListener,
+    secondary: SecondaryListener,
 }
 
 /// Listener of a port on the secondary address, [`PortTable::secondary_bind`].
@@ -93,7 +93,7 @@ impl SecondaryListener {
     }
 }
 
-impl PortEntry {
+impl PortListeners {
     /// Returns the status; `None` for a port that another data plane serves.
     pub(in crate::builtin) fn status(&self, now: Instant) -> Option<PortStatus> {
         let intake = self.listener.as_ref().map(|listener| listener.intake);
@@ -127,7 +127,7 @@ impl PortEntry {
     }
 
     fn is_secondary_taken(&self) -> bool {
-        matches!(self.twin, SecondaryListener::Taken)
+        matches!(self.secondary, SecondaryListener::Taken)
     }
 
     fn is_served_by_other_plane(&self) -> bool {
@@ -145,7 +145,7 @@ impl PortTable {
         bind: IpAddr,
         gossip_port: u16,
         shared: Arc<ProxyState>,
-        inherited: Listeners,
+        inherited: ListeningSockets,
     ) -> Self {
         Self {
             bind,
@@ -154,13 +154,13 @@ impl PortTable {
             opener: SocketOpener::new(bind, gossip_port),
             entries: BTreeMap::new(),
             vacant: Arc::default(),
-            held: BTreeMap::new(),
+            recently_removed: BTreeMap::new(),
             inherited,
             replying: Vec::new(),
         }
     }
 
-    pub(in crate::builtin) fn entries(&self) -> &BTreeMap<PortKey, PortEntry> {
+    pub(in crate::builtin) fn entries(&self) -> &BTreeMap<PortKey, PortListeners> {
         &self.entries
     }
 
@@ -181,7 +181,7 @@ impl PortTable {
 
     /// Returns whether any port could not be opened and has to be retried.
     pub(in crate::builtin) fn has_failed_port(&self) -> bool {
-        self.entries.values().any(PortEntry::needs_socket)
+        self.entries.values().any(PortListeners::needs_socket)
     }
 
     /// Applies the changes from the routes `before` to `routes`. Returns the ports that have
@@ -201,13 +201,14 @@ impl PortTable {
             // Thousands of ports must not keep this thread from the requests of others.
             consume_budget().await;
         }
-        self.inherited = Listeners::default();
+        self.inherited = ListeningSockets::default();
         let are_vacancies_new = self.vacant != routes.vacant;
         if are_vacancies_new {
             let earlier = std::mem::replace(&mut self.vacant, routes.vacant.clone());
             for (key, placement) in earlier.iter() {
                 if !self.vacant.contains_key(key) && !self.entries.contains_key(key) {
-                    self.held.insert(*key, (*placement, Instant::now()));
+                    self.recently_removed
+                        .insert(*key, (*placement, Instant::now()));
                 }
             }
             // Close ports that still respond with 503 for their former HTTP service, but now belong
@@ -241,9 +242,10 @@ impl PortTable {
                 failed.push(*key);
             }
         }
-        let count_before = self.held.len();
-        self.held.retain(|_, (_, since)| !is_over(*since));
-        if !failed.is_empty() || !gone.is_empty() || self.held.len() < count_before {
+        let count_before = self.recently_removed.len();
+        self.recently_removed
+            .retain(|_, (_, since)| !is_over(*since));
+        if !failed.is_empty() || !gone.is_empty() || self.recently_removed.len() < count_before {
             self.reconcile_sockets(&failed, &gone).await;
         }
         self.opener.repair_steering_and_redirects();
@@ -258,16 +260,16 @@ impl PortTable {
             let previous = std::mem::replace(&mut entry.placement, placement);
             return previous != placement;
         }
-        self.held.remove(&key);
+        self.recently_removed.remove(&key);
         let port = Arc::new(ServedPort::new(SocketAddr::new(self.bind, key.1)));
         port.apply_route(route);
         let listener = self.adopt_inherited_socket(key, &port);
-        let entry = PortEntry {
+        let entry = PortListeners {
             port,
             placement,
             listener,
             state: ListenState::Starting,
-            twin: SecondaryListener::Absent,
+            secondary: SecondaryListener::Absent,
         };
         self.entries.insert(key, entry);
         true
@@ -285,7 +287,8 @@ impl PortTable {
             entry.port.remove_route(Instant::now());
         }
         if !is_http {
-            self.held.insert(key, (entry.placement, Instant::now()));
+            self.recently_removed
+                .insert(key, (entry.placement, Instant::now()));
         }
         !is_http
     }
@@ -331,7 +334,7 @@ impl PortTable {
         let mut closed = Vec::new();
         for key in gone {
             if let Some(mut entry) = self.entries.remove(key) {
-                replaced.extend(entry.twin.take().map(|listener| (*key, listener)));
+                replaced.extend(entry.secondary.take().map(|listener| (*key, listener)));
                 replaced.extend(entry.listener.map(|listener| (*key, listener)));
                 closed.push(entry.port);
             }
@@ -396,10 +399,10 @@ impl PortTable {
         let address = SocketAddr::new(self.secondary_bind?, key.1);
         let entry = self.entries.get_mut(&key)?;
         if entry.listener.is_none() {
-            return entry.twin.take();
+            return entry.secondary.take();
         }
-        if !matches!(entry.twin, SecondaryListener::Open(_)) {
-            entry.twin = match socket_opener::bind(key.0, address) {
+        if !matches!(entry.secondary, SecondaryListener::Open(_)) {
+            entry.secondary = match socket_opener::bind(key.0, address) {
                 Ok(socket) => SecondaryListener::Open(
                     Listener::start(socket, Intake::Direct, &entry.port, &self.shared).into(),
                 ),
@@ -419,7 +422,7 @@ impl PortTable {
             }
         }
         let unnamed = self
-            .held
+            .recently_removed
             .iter()
             .map(|(key, (placement, _))| (key, placement));
         let unnamed = unnamed.filter(|(key, _)| !self.vacant.contains_key(key));
@@ -452,8 +455,8 @@ impl PortTable {
     /// Steered sockets and redirected TCP sockets are not passed, since the next proxy opens its
     /// own. Older releases also open their own redirected UDP sockets. This proxy therefore keeps
     /// serving all three kinds until [`Self::close_all`].
-    pub(in crate::builtin) async fn hand_over(&mut self) -> Listeners {
-        let mut listeners = Listeners::default();
+    pub(in crate::builtin) async fn hand_over(&mut self) -> ListeningSockets {
+        let mut listeners = ListeningSockets::default();
         for ((_, number), entry) in &mut self.entries {
             let is_direct = |listener: &mut Listener| listener.intake == Intake::Direct;
             if let Some(mut listener) = entry.listener.take_if(is_direct) {
@@ -497,7 +500,7 @@ impl PortTable {
                 .udp_socket()
                 .map(|socket| (entry.port.clone(), socket.clone()));
             self.replying.extend(replying);
-            listeners.extend(entry.twin.take());
+            listeners.extend(entry.secondary.take());
             listeners.extend(entry.listener);
             ports.push(entry.port);
         }

@@ -42,7 +42,7 @@ pub(super) struct ServedPort {
     pub(super) counts: PortCounters,
     pub(super) protocol: ObservedProtocol,
     pub(super) availability_tx: watch::Sender<InstanceAvailability>,
-    owner: Mutex<RouteInfo>,
+    route_info: Mutex<RouteInfo>,
     /// Whether the route has sticky sessions. Lets requests on other routes skip the lock on
     /// `owner`.
     is_sticky: AtomicBool,
@@ -77,7 +77,7 @@ impl ServedPort {
             counts: PortCounters::default(),
             protocol: ObservedProtocol::default(),
             availability_tx: watch::Sender::default(),
-            owner: Mutex::default(),
+            route_info: Mutex::default(),
             is_sticky: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             rejected_responses: Mutex::default(),
@@ -204,11 +204,11 @@ impl ServedPort {
                 let has_roles = has_roles && upstream.destination.residence.is_none();
                 let is_silent = silent.any(|other| other.hostname == endpoint.hostname);
                 upstream
-                    .silence
+                    .reachability
                     .apply_route_state(is_silent, has_roles, Instant::now());
             }
         }
-        let mut owner = lock(&self.owner);
+        let mut owner = lock(&self.route_info);
         if let Some(endpoint) = own.difference(&owner.self_endpoints).next() {
             tracing::warn!(
                 service = route.service, port = self.address.port(), %endpoint,
@@ -232,22 +232,22 @@ impl ServedPort {
     /// Removes all endpoints, and records when the port lost its route.
     pub(super) fn remove_route(&self, now: Instant) {
         self.pool.replace_endpoints(&BTreeMap::new());
-        lock(&self.owner).vacant.get_or_insert(now);
+        lock(&self.route_info).vacant.get_or_insert(now);
     }
 
     /// Returns when the port lost its route; `None` while it has one.
     pub(super) fn vacant_since(&self) -> Option<Instant> {
-        lock(&self.owner).vacant
+        lock(&self.route_info).vacant
     }
 
     pub(super) fn mode(&self) -> ProxyMode {
-        lock(&self.owner).mode
+        lock(&self.route_info).mode
     }
 
     pub(super) fn stickiness(&self) -> Option<Arc<Stickiness>> {
         self.is_sticky
             .load(Relaxed)
-            .then(|| lock(&self.owner).stickiness.clone())?
+            .then(|| lock(&self.route_info).stickiness.clone())?
     }
 
     /// Selects an endpoint for a connection or a UDP session, except those in `tried`.
@@ -261,7 +261,7 @@ impl ServedPort {
     }
 
     pub(super) fn service(&self) -> String {
-        lock(&self.owner).service.clone()
+        lock(&self.route_info).service.clone()
     }
 
     /// Returns whether the port's counters or ejections may have changed since the status

@@ -37,14 +37,14 @@ const STAND_INS_MAX: usize = 4096;
 pub(super) struct StandIns {
     /// Directory of the socket; `None` for an agent without a state directory.
     directory: Option<PathBuf>,
-    socket_state: SocketState,
+    socket_state: UnixSocketState,
     sessions: StandInSessions,
 }
 
 #[derive(Debug)]
-enum SocketState {
+enum UnixSocketState {
     /// Not open yet: without routes, the proxy would treat every service as absent.
-    Awaited,
+    AwaitingRoutes,
     Open(#[expect(dead_code, reason = "it ends the task")] AbortOnDropHandle<()>),
     Failed(String),
 }
@@ -61,7 +61,7 @@ impl StandIns {
     pub(super) fn new(directory: Option<PathBuf>, shared: Arc<ProxyState>) -> Self {
         Self {
             directory,
-            socket_state: SocketState::Awaited,
+            socket_state: UnixSocketState::AwaitingRoutes,
             sessions: StandInSessions {
                 services: Arc::default(),
                 shared,
@@ -78,7 +78,7 @@ impl StandIns {
         self.sessions.services.apply_routes(&routes.named);
         // Routes inherited from the previous proxy are numbered 0, but may still list services.
         let are_known = routes.number > 0 || !routes.named.is_empty();
-        if are_known && matches!(self.socket_state, SocketState::Awaited) {
+        if are_known && matches!(self.socket_state, UnixSocketState::AwaitingRoutes) {
             self.open_unix_socket();
         }
     }
@@ -86,12 +86,12 @@ impl StandIns {
     /// Opens the socket again after a failure, or after another program has removed it.
     pub(super) fn reopen_socket_if_needed(&mut self) {
         let is_due = match self.socket_state {
-            SocketState::Awaited => false,
-            SocketState::Open(_) => self
+            UnixSocketState::AwaitingRoutes => false,
+            UnixSocketState::Open(_) => self
                 .directory
                 .iter()
                 .any(|directory| !directory.join(SOCKET_NAME).exists()),
-            SocketState::Failed(_) => true,
+            UnixSocketState::Failed(_) => true,
         };
         if is_due && self.sessions.services.has_project_routes() {
             self.open_unix_socket();
@@ -103,10 +103,10 @@ impl StandIns {
             return;
         };
         self.socket_state = match stand_in::listen(directory) {
-            Ok(listener) => SocketState::Open(AbortOnDropHandle::new(sys::task::spawn(
+            Ok(listener) => UnixSocketState::Open(AbortOnDropHandle::new(sys::task::spawn(
                 self.sessions.clone().accept(listener),
             ))),
-            Err(error) => SocketState::Failed(format!("{}: {error}", directory.display())),
+            Err(error) => UnixSocketState::Failed(format!("{}: {error}", directory.display())),
         };
     }
 
@@ -124,7 +124,7 @@ impl StandIns {
         StandInsStatus {
             services: services.status(now),
             failure: match &self.socket_state {
-                SocketState::Failed(reason) if services.has_project_routes() => {
+                UnixSocketState::Failed(reason) if services.has_project_routes() => {
                     Some(reason.clone())
                 }
                 _ => None,
@@ -135,7 +135,7 @@ impl StandIns {
     /// Stops accepting clients at the stand-ins' ports, so that the next proxy gets them. Open
     /// connections continue.
     pub(super) async fn close(&mut self) {
-        self.socket_state = SocketState::Awaited;
+        self.socket_state = UnixSocketState::AwaitingRoutes;
         self.sessions.stop.cancel();
         self.sessions.tasks.close();
         self.sessions.tasks.wait().await;

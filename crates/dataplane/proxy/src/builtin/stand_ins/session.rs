@@ -56,7 +56,7 @@ struct StandInSession {
     scrape_server: Option<AbortOnDropHandle<()>>,
     /// Announced ports that the stand-in could not open.
     failed: Vec<PortKey>,
-    tether: ConnectionGroup,
+    connection_group: ConnectionGroup,
 }
 
 /// An open port of a stand-in.
@@ -92,7 +92,7 @@ pub(super) async fn serve(
     let service = services.register(greeting.service, greeting.partners);
     let mut session = StandInSession {
         channel,
-        tether: ConnectionGroup::new(service.interruption.clone()),
+        connection_group: ConnectionGroup::new(service.interruption.clone()),
         service,
         shared,
         can_close: greeting.can_close,
@@ -115,9 +115,12 @@ pub(super) async fn serve(
             // here, also for connections through other stand-ins of the service. A normal stop
             // leaves those open, because every move of a service stops a stand-in.
             session.service.interruption.notify_waiters();
-            session.tether.close_after(Duration::ZERO).await;
+            session.connection_group.close_after(Duration::ZERO).await;
         } else {
-            session.tether.close_after(STOP_GRACE_PERIOD).await;
+            session
+                .connection_group
+                .close_after(STOP_GRACE_PERIOD)
+                .await;
         }
     }
     for port in &mut session.ports {
@@ -133,7 +136,7 @@ pub(super) async fn serve(
         if session.can_close {
             // Open connections stay with this proxy, so it must still notice when the stand-in
             // exits.
-            let (channel, tether) = (session.channel, session.tether);
+            let (channel, tether) = (session.channel, session.connection_group);
             sys::task::spawn(async move {
                 channel.shut_down_and_wait().await;
                 tether.close_after(Duration::ZERO).await;
@@ -366,7 +369,8 @@ impl StandInSession {
                 let socket =
                     open_socket_from_fd(port.0, socket).ok_or(io::ErrorKind::InvalidData)?;
                 let served = self.service.get_or_create_port(port);
-                let listener = Listener::for_stand_in(socket, &served, &self.shared, &self.tether);
+                let listener =
+                    Listener::for_stand_in(socket, &served, &self.shared, &self.connection_group);
                 self.ports.push(StandInPort {
                     key: port,
                     served,

@@ -12,7 +12,7 @@ use std::{
 
 use net::{address_ownership, namespace::tcp_socket};
 use routes::Destination;
-use sys::process::descriptors::is_exhaustion;
+use sys::process::descriptors::is_resource_exhaustion;
 use tokio::{
     net::{TcpSocket, TcpStream},
     sync::OwnedSemaphorePermit,
@@ -216,7 +216,7 @@ pub(in crate::builtin) async fn dial_endpoint(
     let destination = selected.destination();
     let address = destination.address;
     let connect_timeout = selected.connect_timeout(limits);
-    let silence = &selected.upstream().silence;
+    let silence = &selected.upstream().reachability;
     let began = Instant::now();
     let was_untried = silence.is_untried();
     fail_if_host_unresponsive(silence, began)?;
@@ -242,7 +242,7 @@ pub(in crate::builtin) async fn dial_endpoint(
         match attempt {
             // Out of file descriptors: another endpoint would fail too, so wait for a free
             // descriptor and retry this one.
-            Err(error) if is_exhaustion(&error) && waited < limits.connect_deadline => {
+            Err(error) if is_resource_exhaustion(&error) && waited < limits.connect_deadline => {
                 shared.wait_for_descriptor().await;
                 waited += DESCRIPTOR_SHORTAGE_BACKOFF;
             }
@@ -326,7 +326,7 @@ fn create_socket(instance: &Upstream, shared: &ProxyState) -> io::Result<(TcpSoc
 /// Returns whether the error has a local cause, unrelated to the endpoint: this process or host has
 /// run out of file descriptors, memory, or local ports.
 fn is_local_error(error: &io::Error) -> bool {
-    is_exhaustion(error) || is_port_unavailable(error)
+    is_resource_exhaustion(error) || is_port_unavailable(error)
 }
 
 /// Rejects a connection of the proxy to itself. A socket that connects to a free port of its own

@@ -261,7 +261,7 @@ pub(in crate::builtin) async fn copy_up_to(
         moved(count);
         #[cfg(target_os = "linux")]
         if let (CHUNK_BYTES, Socket::Tcp(from), Socket::Tcp(to)) = (count, from, to) {
-            splice::transfer(from, to, left, &moved).await?;
+            splice::splice_while_ready(from, to, left, &moved).await?;
         }
         // Two fast sockets are always ready: yield to the thread's other connections.
         coop::consume_budget().await;

@@ -26,7 +26,7 @@ pub(super) async fn echo(name: &'static str) -> SocketAddr {
 }
 
 impl Rig {
-    pub(super) async fn udp(limits: Limits, endpoints: &[SocketAddr]) -> Self {
+    pub(super) async fn udp(limits: ProxyLimits, endpoints: &[SocketAddr]) -> Self {
         let mut rig = Self::new(limits);
         rig.route_udp(route("dns", ProxyMode::Tcp, endpoints)).await;
         rig.listening().await;

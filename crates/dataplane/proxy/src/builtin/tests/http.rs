@@ -66,12 +66,12 @@ impl Peer {
 }
 
 impl Rig {
-    pub(super) async fn http(limits: Limits, endpoints: &[SocketAddr]) -> Self {
+    pub(super) async fn http(limits: ProxyLimits, endpoints: &[SocketAddr]) -> Self {
         Self::new(limits).open(ProxyMode::Http, endpoints).await
     }
 
     /// Starts a proxy in http mode with a [`Peer`] as its endpoint.
-    pub(super) async fn scripted(limits: Limits) -> (Self, Peer) {
+    pub(super) async fn scripted(limits: ProxyLimits) -> (Self, Peer) {
         let (connections_tx, connections_rx) = mpsc::unbounded_channel();
         let address = serve(move |stream| std::future::ready(connections_tx.send(stream))).await;
         let peer = Peer {
@@ -531,9 +531,9 @@ async fn kept_connections_make_room_for_waiting_clients() {
 #[tokio::test]
 async fn requests_are_written_to_the_access_log() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let options = Options {
+    let options = BuiltinOptions {
         access_log: Some(file.path().to_owned()),
-        ..Options::default()
+        ..BuiltinOptions::default()
     };
     let rig = Rig::at(free_address(), &options, None);
     let rig = rig.open(ProxyMode::Http, &[named("one").await]).await;
@@ -555,7 +555,7 @@ async fn idle_client_has_no_buffers() {
     let (listener, address) = listen().await;
     let port = Arc::new(ServedPort::new(address));
     port.apply_route(&route("web", ProxyMode::Tcp, &[named("one").await]));
-    let shared = Arc::new(ProxyState::new(&Options::default(), 1024));
+    let shared = Arc::new(ProxyState::new(&BuiltinOptions::default(), 1024));
     let mut client = TcpStream::connect(address).await.unwrap();
     let (accepted, address) = listener.accept().await.unwrap();
     let meter = Box::leak(Box::default());

@@ -18,12 +18,12 @@ const WAKEUPS_MAX: u64 = 20;
 
 /// Starts a proxy and opens connections by `open`, and leaves them alone for longer than the
 /// longest timeout.
-fn leave_idle<T>(open: impl AsyncFnOnce(Limits) -> T + Send + 'static) {
+fn leave_idle<T>(open: impl AsyncFnOnce(ProxyLimits) -> T + Send + 'static) {
     let (wakeups_tx, wakeups_rx) = channel();
     std::thread::spawn(move || {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let limits = Limits::default();
+            let limits = ProxyLimits::default();
             let _open = open(limits).await;
             pause();
             let wakeups = || Handle::current().metrics().worker_park_count(0);

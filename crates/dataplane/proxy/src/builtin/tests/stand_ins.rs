@@ -11,10 +11,10 @@ use super::*;
 const PORT: (Protocol, u16) = (Protocol::Tcp, 5432);
 
 async fn proxy(directory: &TempDir, endpoints: &[SocketAddr]) -> Rig {
-    let options = Options {
+    let options = BuiltinOptions {
         stand_in_directory: Some(directory.path().to_owned()),
         limits: quick(),
-        ..Options::default()
+        ..BuiltinOptions::default()
     };
     let mut rig = Rig::at(free_address(), &options, None);
     route_database(&mut rig, endpoints).await;

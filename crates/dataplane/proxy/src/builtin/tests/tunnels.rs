@@ -31,19 +31,19 @@ impl Host {
         Self::with(quick()).await
     }
 
-    async fn with(limits: Limits) -> Self {
+    async fn with(limits: ProxyLimits) -> Self {
         Self::with_handover(limits, None).await
     }
 
-    async fn with_handover(limits: Limits, handover: Option<ListenerHandover>) -> Self {
+    async fn with_handover(limits: ProxyLimits, handover: Option<ListenerHandover>) -> Self {
         let ip = free_address().ip();
         let listener = TcpListener::bind((ip, 0)).await.unwrap();
         let gossip = listener.local_addr().unwrap();
-        let options = Options {
+        let options = BuiltinOptions {
             limits,
             gossip_port: gossip.port(),
             gossip_ip: Some(ip),
-            ..Options::default()
+            ..BuiltinOptions::default()
         };
         let rig = Rig::at(free_port(ip), &options, handover);
         let acceptor = rig.acceptor.clone();
@@ -444,7 +444,7 @@ async fn replaced_proxy_ends_an_invitation_by_its_own_clock() {
     let successor_ready = CancellationToken::new();
     successor_ready.cancel();
     let handover = ListenerHandover {
-        inherited: Listeners::default(),
+        inherited: ListeningSockets::default(),
         successor_tx,
         successor_ready,
         outdated: CancellationToken::new(),

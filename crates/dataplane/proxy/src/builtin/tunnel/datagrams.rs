@@ -41,7 +41,7 @@ const READ_BUFFER_BYTES: usize = 16 * 1024;
 #[derive(Debug)]
 pub(in crate::builtin) struct TunnelUdpSession {
     number: u32,
-    carrier: Arc<DatagramStream>,
+    stream: Arc<DatagramStream>,
     replies_rx: Mutex<mpsc::Receiver<Vec<u8>>>,
 }
 
@@ -127,15 +127,15 @@ impl TunnelUdpSession {
         let replies_rx = Mutex::new(replies_rx);
         Self {
             number,
-            carrier,
+            stream: carrier,
             replies_rx,
         }
     }
 
     /// Queues a datagram. Returns `false` if it was dropped.
     pub(in crate::builtin) fn send(&self, datagram: &[u8]) -> bool {
-        self.carrier.sent.notify_one();
-        self.carrier.queue.push(self.number, Some(datagram))
+        self.stream.sent.notify_one();
+        self.stream.queue.push(self.number, Some(datagram))
     }
 
     /// Waits for a reply. Cancel safe.
@@ -151,9 +151,9 @@ impl TunnelUdpSession {
 
 impl Drop for TunnelUdpSession {
     fn drop(&mut self) {
-        if let Some(sessions) = &mut *lock(&self.carrier.sessions) {
+        if let Some(sessions) = &mut *lock(&self.stream.sessions) {
             sessions.remove(&self.number);
-            self.carrier.queue.push(self.number, None);
+            self.stream.queue.push(self.number, None);
         }
     }
 }

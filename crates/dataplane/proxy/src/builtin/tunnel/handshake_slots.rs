@@ -49,7 +49,7 @@ pub(in crate::builtin) struct HandshakeSlot {
 pub(in crate::builtin) enum HandshakeStage {
     /// The client has sent fewer bytes than any TLS ClientHello has.
     Silent,
-    Greeted,
+    HelloReceived,
 }
 
 /// Sort key of a handshake: its stage, the time at which it reached that stage, and a unique
@@ -193,7 +193,7 @@ mod tests {
         let mut handshakes = Vec::new();
         for number in 0..12 * CONCURRENT_HANDSHAKES_MAX {
             let slot = slots
-                .acquire(address(number % 12), HandshakeStage::Greeted)
+                .acquire(address(number % 12), HandshakeStage::HelloReceived)
                 .await;
             handshakes.push(tokio::spawn(async move {
                 sleep(round_trip).await;
@@ -212,8 +212,12 @@ mod tests {
     async fn strangers_give_way() {
         for (stage, addresses, wait) in [
             (HandshakeStage::Silent, SLOTS, Duration::ZERO),
-            (HandshakeStage::Greeted, 1, Duration::ZERO),
-            (HandshakeStage::Greeted, SLOTS, HANDSHAKE_STALL_TIMEOUT),
+            (HandshakeStage::HelloReceived, 1, Duration::ZERO),
+            (
+                HandshakeStage::HelloReceived,
+                SLOTS,
+                HANDSHAKE_STALL_TIMEOUT,
+            ),
         ] {
             let (slots, start) = (Arc::new(HandshakeSlots::new(SLOTS)), Instant::now());
             let mut host = slots.acquire(address(SLOTS), HandshakeStage::Silent).await;
@@ -222,8 +226,10 @@ mod tests {
                 strangers.push(slots.acquire(address(number % addresses), stage).await);
             }
             sleep(wait / 2).await;
-            host.set_stage(HandshakeStage::Greeted);
-            let _next = slots.acquire(address(SLOTS), HandshakeStage::Greeted).await;
+            host.set_stage(HandshakeStage::HelloReceived);
+            let _next = slots
+                .acquire(address(SLOTS), HandshakeStage::HelloReceived)
+                .await;
             assert_eq!((slots.evicted_total(), start.elapsed()), (1, wait));
             assert!(strangers[0].evicted.is_cancelled() && !host.evicted.is_cancelled());
         }

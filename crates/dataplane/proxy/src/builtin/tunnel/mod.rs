@@ -59,7 +59,7 @@ pub(super) use self::{
 };
 use super::{
     TunnelStatus,
-    limits::{Options, client_capacity},
+    limits::{BuiltinOptions, client_capacity},
     metrics::port_counters::PortCounters,
 };
 use crate::lock;
@@ -100,7 +100,7 @@ pub(super) struct Tunnels {
     /// All open connections, so that key changes can be applied to them.
     channels: Mutex<Vec<Weak<TlsChannel>>>,
     /// The proofs of a gossip key that each peer host has sent, shared by all its connections.
-    passes: Mutex<HashMap<Fingerprint, Weak<Mutex<Vec<GossipKeyProof>>>>>,
+    key_proofs_by_host: Mutex<HashMap<Fingerprint, Weak<Mutex<Vec<GossipKeyProof>>>>>,
     pub(super) handshakes: Arc<HandshakeSlots>,
     /// Number of inbound connections that are idle between streams.
     pub(super) idle_inbound: AtomicU64,
@@ -129,7 +129,7 @@ impl StreamRequest {
 }
 
 impl Tunnels {
-    pub(super) fn new(options: &Options, descriptors: usize) -> Self {
+    pub(super) fn new(options: &BuiltinOptions, descriptors: usize) -> Self {
         Self {
             source: options.gossip_ip,
             gossip_port: options.gossip_port,
@@ -176,7 +176,7 @@ impl Tunnels {
         lock(&self.pools)
             .retain(|_, pool| pool.close_expired_connections(now) || Arc::strong_count(pool) > 1);
         lock(&self.channels).retain(|channel| channel.strong_count() > 0);
-        lock(&self.passes).retain(|_, passes| passes.strong_count() > 0);
+        lock(&self.key_proofs_by_host).retain(|_, passes| passes.strong_count() > 0);
     }
 
     /// Closes the idle connections to other hosts.

@@ -144,7 +144,7 @@ impl Tunnels {
                         None => Ok(stream),
                     };
                 }
-                Err(error) if is_closed(&error) && attempts < CONNECT_ATTEMPTS_MAX => {
+                Err(error) if is_closed_by_peer(&error) && attempts < CONNECT_ATTEMPTS_MAX => {
                     // Drop the older pooled connections too: a firewall may reset each of them, and
                     // finding out would cost one round trip each.
                     pool.close_older_than(RECENTLY_USED_WINDOW);
@@ -302,7 +302,7 @@ fn rejection_error(verdict: u8) -> Option<io::Error> {
 }
 
 /// Returns whether the peer has closed a connection, so that another one may work.
-fn is_closed(error: &io::Error) -> bool {
+fn is_closed_by_peer(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::ConnectionReset | ErrorKind::BrokenPipe

@@ -42,14 +42,14 @@ const REAUTH_BACKOFF_MAX: Duration = Duration::from_secs(1);
 enum PeerTrust {
     Valid,
     /// The peer has not proved a valid key, but may have one by now.
-    Doubtful,
+    Unverified,
     Expelled,
 }
 
 impl Tunnels {
     fn evaluate_identity(&self, identity: &PeerIdentity) -> PeerTrust {
         let Some(keyring) = self.keyring() else {
-            return PeerTrust::Doubtful;
+            return PeerTrust::Unverified;
         };
         let is_valid = match identity {
             PeerIdentity::Shared(pair) => keyring.has_shared_key(*pair),
@@ -69,7 +69,7 @@ impl Tunnels {
         if is_valid {
             PeerTrust::Valid
         } else {
-            PeerTrust::Doubtful
+            PeerTrust::Unverified
         }
     }
 
@@ -105,7 +105,7 @@ impl Tunnels {
     fn require_trusted_peer(&self, channel: &TlsChannel) -> io::Result<()> {
         match self.evaluate_channel_peer(channel) {
             PeerTrust::Valid => Ok(()),
-            PeerTrust::Doubtful => Err(permission_denied("they have no common gossip key")),
+            PeerTrust::Unverified => Err(permission_denied("they have no common gossip key")),
             PeerTrust::Expelled => Err(permission_denied("the other host was expelled")),
         }
     }
@@ -185,7 +185,7 @@ impl Tunnels {
         host: Fingerprint,
         received: Vec<GossipKeyProof>,
     ) -> SharedKeyProofs {
-        let mut by_host = lock(&self.passes);
+        let mut by_host = lock(&self.key_proofs_by_host);
         let passes = by_host.get(&host).and_then(Weak::upgrade);
         let passes = passes.unwrap_or_default();
         *lock(&passes) = received;
@@ -200,7 +200,7 @@ impl Tunnels {
             let peer = lock(&channel.peer).clone();
             match self.evaluate_identity(&peer.identity) {
                 PeerTrust::Expelled => channel.force_close(),
-                PeerTrust::Doubtful => {
+                PeerTrust::Unverified => {
                     channel.mark_not_reusable();
                     let doubtful = to_call.entry(peer.address).or_default();
                     doubtful.push(Arc::downgrade(&channel));

@@ -59,14 +59,14 @@ enum ControlFrame {
 pub(in crate::builtin) struct TlsChannel {
     tcp: TcpStream,
     state: Mutex<ChannelState>,
-    pub(in crate::builtin) peer: Mutex<Peer>,
+    pub(in crate::builtin) peer: Mutex<TunnelPeer>,
     /// Whether a stream may have changed the options of the socket.
     pub(in crate::builtin) has_custom_options: AtomicBool,
 }
 
 /// The proxy at the other end of a tunnel connection.
 #[derive(Debug, Clone)]
-pub(in crate::builtin) struct Peer {
+pub(in crate::builtin) struct TunnelPeer {
     /// Address at which the peer's host accepts tunnels. The port of a client is 0 until its first
     /// request.
     pub(in crate::builtin) address: SocketAddr,
@@ -149,7 +149,7 @@ impl TlsChannel {
             }
         }
         let key = peer_fingerprint(&tls).ok_or(ErrorKind::PermissionDenied)?;
-        let peer = Peer {
+        let peer = TunnelPeer {
             address,
             is_server: matches!(tls, rustls::Connection::Client(_)),
             identity: match tls.alpn_protocol() {

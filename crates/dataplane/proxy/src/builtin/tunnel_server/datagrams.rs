@@ -19,7 +19,9 @@ use crate::builtin::{
         TlsChannel,
         datagrams::{MessageQueue, exchange_messages},
     },
-    udp::{connect, is_endpoint_unreachable, receive, send, take_error},
+    udp::{
+        connect_udp_socket, is_endpoint_unreachable, receive_reply, send_to_instance, take_error,
+    },
     upstream::Upstream,
 };
 
@@ -58,7 +60,7 @@ pub(super) async fn serve(
             // guest, whose sessions this host forwards to other hosts.
             let destination = Some(destination).filter(|way| way.tunnel.is_none())?;
             let session = Arc::new(InstanceSocket {
-                socket: connect(destination, shared).ok()?,
+                socket: connect_udp_socket(destination, shared).ok()?,
                 destination,
                 seat: shared.admit_udp_session(address)?,
             });
@@ -68,8 +70,8 @@ pub(super) async fn serve(
             Some(session)
         });
         let sent = session.map(|session| {
-            session.seat.touch(Instant::now());
-            send(&session.socket, session.destination, datagram)
+            session.seat.record_datagram(Instant::now());
+            send_to_instance(&session.socket, session.destination, datagram)
         });
         match sent {
             Some(Ok(length)) => byte_counters(&shared.tunnels.counts, upstream)
@@ -90,7 +92,7 @@ async fn relay_replies(
 ) {
     let InstanceSocket { socket, seat, .. } = &*session;
     let pass = |reply: &[u8]| {
-        seat.touch(Instant::now());
+        seat.record_datagram(Instant::now());
         if queue.push(number, Some(reply)) {
             shared
                 .tunnels
@@ -105,7 +107,7 @@ async fn relay_replies(
             .await
             .is_ok()
         {
-            match take_error(socket).and_then(|()| receive(socket, pass)) {
+            match take_error(socket).and_then(|()| receive_reply(socket, pass)) {
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => break,
                 _ => coop::consume_budget().await,
             }

@@ -95,7 +95,7 @@ impl TunnelAcceptor {
 fn peek_handshake_stage(tcp: &TcpStream) -> HandshakeStage {
     // Peek directly, since tokio may not have noticed yet that the socket is readable.
     match SockRef::from(tcp).peek(&mut [MaybeUninit::uninit(); CLIENT_HELLO_BYTES_MIN]) {
-        Ok(CLIENT_HELLO_BYTES_MIN) => HandshakeStage::Greeted,
+        Ok(CLIENT_HELLO_BYTES_MIN) => HandshakeStage::HelloReceived,
         _ => HandshakeStage::Silent,
     }
 }

@@ -100,7 +100,7 @@ impl IdleConnection {
 /// Idle connections of one endpoint.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct H1Pool {
-    links: Mutex<Vec<IdleConnection>>,
+    idle_connections: Mutex<Vec<IdleConnection>>,
 }
 
 impl H1Pool {
@@ -115,7 +115,7 @@ impl H1Pool {
         unheard_max: Duration,
     ) -> Option<ProxyStream> {
         loop {
-            let mut links = lock(&self.links);
+            let mut links = lock(&self.idle_connections);
             let at = links.iter().rposition(|link| link.login == login)?;
             if surely && links[at].safe_until < now {
                 return None;
@@ -141,7 +141,7 @@ impl H1Pool {
         now: Instant,
         upstream: &Upstream,
     ) {
-        let mut links = lock(&self.links);
+        let mut links = lock(&self.idle_connections);
         if links.len() < IDLE_CONNECTIONS_MAX {
             links.push(IdleConnection::new(stream, login, keep_alive, now));
         }
@@ -164,7 +164,9 @@ impl H1Pool {
     }
 
     fn close_matching(&self, is_over: impl FnMut(&mut IdleConnection) -> bool) {
-        let over: Vec<_> = lock(&self.links).extract_if(.., is_over).collect();
+        let over: Vec<_> = lock(&self.idle_connections)
+            .extract_if(.., is_over)
+            .collect();
         drop(over);
     }
 
@@ -172,7 +174,7 @@ impl H1Pool {
     /// keep-alive of the others when due.
     pub(in crate::builtin) fn close_expired_connections(&self, now: Instant) {
         self.close_matching(|link| now > link.until || !link.stream.is_reusable());
-        for link in lock(&self.links).iter_mut() {
+        for link in lock(&self.idle_connections).iter_mut() {
             if link
                 .relax_keepalive_at
                 .take_if(|from| *from <= now)

@@ -65,7 +65,7 @@ pub(in crate::builtin) struct H2Pool {
 
 #[derive(Debug, Default)]
 struct H2PoolState {
-    links: Vec<H2Connection>,
+    connections: Vec<H2Connection>,
     /// The endpoint is assumed not to support HTTP/2 until this time.
     http1_only_until: Option<Instant>,
 }
@@ -149,7 +149,7 @@ impl H2Pool {
         let reserved = link.reserve_stream(now);
         // The endpoint may have been retired concurrently.
         if !upstream.is_retired() {
-            state.links.push(link);
+            state.connections.push(link);
         }
         Some(reserved)
     }
@@ -161,16 +161,16 @@ impl H2Pool {
         if state.http1_only_until.is_some_and(|until| now < until) {
             return Some(PoolLookup::Http1Only);
         }
-        state.links.retain_mut(H2Connection::is_open);
+        state.connections.retain_mut(H2Connection::is_open);
         let is_own = |link: &&mut H2Connection| link.client.as_ptr() == Arc::as_ptr(client);
-        let own = state.links.iter_mut().filter(is_own);
+        let own = state.connections.iter_mut().filter(is_own);
         if let Some(link) = own.into_iter().find(|link| link.has_capacity()) {
             return Some(PoolLookup::Stream(link.reserve_stream(now)));
         }
         let is_free = |link: &&mut H2Connection| {
             link.client.strong_count() == 0 && link.requests.load(Acquire) == 0
         };
-        let link = state.links.iter_mut().find(is_free)?;
+        let link = state.connections.iter_mut().find(is_free)?;
         link.client = Arc::downgrade(client);
         Some(PoolLookup::Stream(link.reserve_stream(now)))
     }
@@ -178,13 +178,13 @@ impl H2Pool {
     /// Removes all connections from the pool, so that they get no new requests. Requests in flight
     /// are completed.
     pub(in crate::builtin) fn close(&self) {
-        let links = std::mem::take(&mut lock(&self.state).links);
+        let links = std::mem::take(&mut lock(&self.state).connections);
         drop(links);
     }
 
     /// Closes connections that the endpoint has closed and those that have expired.
     pub(in crate::builtin) fn close_expired_connections(&self, now: Instant) {
-        lock(&self.state).links.retain_mut(|link| {
+        lock(&self.state).connections.retain_mut(|link| {
             let waited = now.saturating_duration_since(link.used);
             let is_used = link.requests.load(Acquire) > 0;
             if is_used {

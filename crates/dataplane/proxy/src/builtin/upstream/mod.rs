@@ -59,7 +59,7 @@ pub(super) struct Upstream {
     /// Stream for UDP sessions, if the endpoint is behind a tunnel.
     pub(super) datagram_stream: DatagramStreamSlot,
     pub(super) source_ports: SourcePorts,
-    pub(super) silence: Reachability,
+    pub(super) reachability: Reachability,
     /// Hash that identifies the endpoint's instance. Set only if its route has
     /// [`routes::Balancing`] settings.
     token: AtomicU64,
@@ -71,7 +71,7 @@ pub(super) struct Upstream {
     latency: LatencyAverage,
     created: Instant,
     /// Time of the last accepted connection or response, in milliseconds after `created`.
-    heard_millis: AtomicU64,
+    last_contact_millis: AtomicU64,
     /// Set when the endpoint has left the routes.
     pub(super) retired: CancelFlag,
     /// Time and result of the last probe of whether the host is unresponsive. Locked during a
@@ -96,13 +96,13 @@ impl Upstream {
             h2_pool: H2Pool::default(),
             datagram_stream: DatagramStreamSlot::default(),
             source_ports: SourcePorts::default(),
-            silence: Reachability::default(),
+            reachability: Reachability::default(),
             token: AtomicU64::new(0),
             close_key: AtomicU64::new(0),
             got_close_key: CancelFlag::default(),
             latency: LatencyAverage::new(created),
             created,
-            heard_millis: AtomicU64::new(0),
+            last_contact_millis: AtomicU64::new(0),
             retired: CancelFlag::default(),
             host_probe: tokio::sync::Mutex::default(),
         }
@@ -169,14 +169,14 @@ impl Upstream {
 
     /// Records a sign of life: an accepted connection or a response.
     pub(super) fn record_contact(&self, now: Instant) {
-        self.heard_millis
+        self.last_contact_millis
             .store(millis_between(self.created, now), Relaxed);
     }
 
     /// Returns the time of the last sign of life, or else of the endpoint's creation, when it had
     /// just been found healthy.
     pub(super) fn last_contact(&self) -> Instant {
-        self.created + Duration::from_millis(self.heard_millis.load(Relaxed))
+        self.created + Duration::from_millis(self.last_contact_millis.load(Relaxed))
     }
 
     /// Records a response's status, and the time `after` which its head arrived.
@@ -218,7 +218,7 @@ struct LatencyAverage {
     start: Instant,
     micros: AtomicU64,
     /// Time of the last sample, in milliseconds after the start.
-    learned_millis: AtomicU64,
+    last_sample_millis: AtomicU64,
 }
 
 impl LatencyAverage {
@@ -226,7 +226,7 @@ impl LatencyAverage {
         Self {
             start,
             micros: AtomicU64::new(LATENCY_FLOOR_MICROS),
-            learned_millis: AtomicU64::new(0),
+            last_sample_millis: AtomicU64::new(0),
         }
     }
 
@@ -238,12 +238,13 @@ impl LatencyAverage {
         let average =
             average - average / LATENCY_SMOOTHING_DIVISOR + sample / LATENCY_SMOOTHING_DIVISOR;
         self.micros.store(average, Relaxed);
-        self.learned_millis
+        self.last_sample_millis
             .store(millis_between(self.start, now), Relaxed);
     }
 
     fn decayed_micros(&self, now: Instant) -> u64 {
-        let age = millis_between(self.start, now).saturating_sub(self.learned_millis.load(Relaxed));
+        let age =
+            millis_between(self.start, now).saturating_sub(self.last_sample_millis.load(Relaxed));
         let halvings = u128::from(age) / LATENCY_HALF_LIFE.as_millis();
         let faded = self.micros.load(Relaxed) >> halvings.min(63);
         faded.max(LATENCY_FLOOR_MICROS)

@@ -31,12 +31,12 @@ const PRIMARY_ROLE_SYNC_DELAY: Duration = Duration::from_secs(3);
 pub(in crate::builtin) struct Reachability {
     /// Whether the endpoint's service has primary and standby roles.
     has_roles: AtomicBool,
-    presence: Mutex<HostState>,
+    responsiveness: Mutex<HostResponsiveness>,
     outage: Mutex<Option<Outage>>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum HostState {
+enum HostResponsiveness {
     /// No connection attempt has completed yet.
     #[default]
     Untried,
@@ -44,7 +44,7 @@ enum HostState {
     /// The host did not respond to a connection attempt at this time.
     Missed(Instant),
     /// The routes list the endpoint's host as unresponsive: see [`routes::Route::silent`].
-    Declared,
+    DeclaredUnresponsive,
     /// The host came back at this time, after `Missed` or `Declared`.
     Returned(Instant),
 }
@@ -66,39 +66,43 @@ impl Reachability {
         now: Instant,
     ) {
         self.has_roles.store(has_roles, Relaxed);
-        let mut presence = lock(&self.presence);
+        let mut presence = lock(&self.responsiveness);
         if is_silent {
-            *presence = HostState::Declared;
-        } else if *presence == HostState::Declared {
-            *presence = HostState::Returned(now);
+            *presence = HostResponsiveness::DeclaredUnresponsive;
+        } else if *presence == HostResponsiveness::DeclaredUnresponsive {
+            *presence = HostResponsiveness::Returned(now);
         }
     }
 
     pub(in crate::builtin) fn is_untried(&self) -> bool {
-        *lock(&self.presence) == HostState::Untried
+        *lock(&self.responsiveness) == HostResponsiveness::Untried
     }
 
     /// Records whether the host has responded to a connection attempt.
     pub(in crate::builtin) fn record_connect_result(&self, is_answered: bool, now: Instant) {
-        let mut presence = lock(&self.presence);
+        let mut presence = lock(&self.responsiveness);
         *presence = match *presence {
             // Ignore results just after the host's return: an attempt that began during the outage
             // may time out only now.
-            HostState::Returned(at) if now < at + PRIMARY_ROLE_SYNC_DELAY => return,
-            HostState::Declared => return,
-            _ if !is_answered => HostState::Missed(now),
-            HostState::Missed(at) if now < at + SILENCE_GRACE => HostState::Returned(now),
-            _ => HostState::Answering,
+            HostResponsiveness::Returned(at) if now < at + PRIMARY_ROLE_SYNC_DELAY => return,
+            HostResponsiveness::DeclaredUnresponsive => return,
+            _ if !is_answered => HostResponsiveness::Missed(now),
+            HostResponsiveness::Missed(at) if now < at + SILENCE_GRACE => {
+                HostResponsiveness::Returned(now)
+            }
+            _ => HostResponsiveness::Answering,
         };
     }
 
     /// Returns whether clients may open a new connection. The address of a silent host may belong
     /// to another machine by now, and only gossip can confirm that the same agent is back.
     pub(in crate::builtin) fn allows_connect(&self, now: Instant) -> bool {
-        match *lock(&self.presence) {
-            HostState::Untried | HostState::Answering | HostState::Missed(_) => true,
-            HostState::Declared => false,
-            HostState::Returned(at) => {
+        match *lock(&self.responsiveness) {
+            HostResponsiveness::Untried
+            | HostResponsiveness::Answering
+            | HostResponsiveness::Missed(_) => true,
+            HostResponsiveness::DeclaredUnresponsive => false,
+            HostResponsiveness::Returned(at) => {
                 now >= at + PRIMARY_ROLE_SYNC_DELAY || !self.has_roles.load(Relaxed)
             }
         }

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use problem::Error;
 use sys::text::format_list;
 
-use super::task::Task;
+use super::task::RolloutTask;
 use crate::{
     deploy::effects::{Agent, Engine},
     project::LocalContainer,
@@ -23,7 +23,7 @@ use crate::{
 /// Maximum number of placeholders for one step. Each costs a container start.
 const PLACEHOLDERS_MAX: usize = 32;
 
-impl<E: Engine, A: Agent> Task<'_, E, A> {
+impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Runs `task`, which replaces the containers of `services`, with placeholders in place so that
     /// the new containers get the old IP addresses.
     pub(super) async fn with_preserved_addresses(

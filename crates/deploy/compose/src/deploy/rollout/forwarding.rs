@@ -12,7 +12,7 @@ use discovery::docker::project::NAMED_PORTS_MAX;
 use problem::Error;
 use sys::text::format_list;
 
-use super::task::Task;
+use super::task::RolloutTask;
 use crate::{
     deploy::{
         changes::SharedNetwork,
@@ -30,7 +30,7 @@ enum ForwardingOutcome {
     Lost,
 }
 
-impl<E: Engine, A: Agent> Task<'_, E, A> {
+impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Runs `replacement`, which uses temporary containers, and then forwards their IP addresses to
     /// the service. The caller must keep the lower free addresses occupied with placeholder
     /// containers meanwhile.

@@ -9,7 +9,7 @@ use problem::{Error, Exit, Problem};
 use sys::text::{pluralize, values::format_duration};
 use tokio::time::{Instant, timeout};
 
-use super::task::{POLL_INTERVAL, Task};
+use super::task::{POLL_INTERVAL, RolloutTask};
 use crate::{
     deploy::{
         effects::{ActionOutcome, Agent, AgentCheck, Engine},
@@ -49,7 +49,7 @@ enum HealthIssue {
     Final(String),
 }
 
-impl<E: Engine, A: Agent> Task<'_, E, A> {
+impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Waits until containers are healthy and stay healthy for the watch period. The restart counts
     /// in `containers` are the baseline for detecting crashes.
     pub(super) async fn wait_until_stable(

@@ -8,7 +8,7 @@ use docker::ContainerState;
 use problem::Error;
 use tokio::time::Instant;
 
-use super::task::{POLL_INTERVAL, Task};
+use super::task::{POLL_INTERVAL, RolloutTask};
 use crate::{
     deploy::effects::{Agent, Engine, RecreatePolicy},
     files::DeployPhase,
@@ -18,7 +18,7 @@ use crate::{
 /// Interval between polls of the lock container's log.
 const LOG_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-impl<E: Engine, A: Agent> Task<'_, E, A> {
+impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     pub(super) async fn run_job(&self, job: &str) -> Result<(), Error> {
         self.await_dependencies(&[job]).await?;
         let earlier = self.containers(&[job]).await?;

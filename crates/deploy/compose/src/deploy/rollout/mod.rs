@@ -32,7 +32,7 @@ use std::{
 use futures_util::future::join_all;
 use problem::{Error, Exit};
 
-use self::{health::RestartTolerance, task::Task};
+use self::{health::RestartTolerance, task::RolloutTask};
 use super::{
     changes::Changes,
     effects::{ActionOutcome, Agent, Engine, Progress, RecreatePolicy},
@@ -52,7 +52,7 @@ pub struct Rollout<'a, E, A> {
     /// Set by Ctrl-C. The next wait then fails, which undoes the step.
     pub is_interrupted: &'a Cell<bool>,
     /// Whether a host has not confirmed that it routes to a new container.
-    pub is_unconfirmed: Cell<bool>,
+    pub has_unconfirmed_route: Cell<bool>,
     /// Whether the agent has recorded this deploy's desired state. Guests and older agents do not.
     pub is_tracked: bool,
 }
@@ -65,7 +65,7 @@ impl<E, A> fmt::Debug for Rollout<'_, E, A> {
 
 impl<E: Engine, A: Agent> Rollout<'_, E, A> {
     pub async fn run(&self, steps: &[Step<'_>]) -> Result<(), Error> {
-        let task = Task::new(self, 0);
+        let task = RolloutTask::new(self, 0);
         task.record_ports_of_current_containers();
         task.record_addresses(self.release.plan.containers);
         let outcome = match Box::pin(task.execute_all(steps)).await {
@@ -95,7 +95,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
     /// failure is returned, and the others are shown.
     async fn replace_all(&self, replacements: &[Replacement<'_>]) -> Result<(), Error> {
         let replace = async |(number, replacement)| {
-            let task = Task::new(self, number);
+            let task = RolloutTask::new(self, number);
             let outcome = task.replace(replacement).await;
             task.end_action(ActionOutcome::from_result(&outcome));
             outcome
@@ -110,7 +110,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
     }
 }
 
-impl<E: Engine, A: Agent> Task<'_, E, A> {
+impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     async fn execute_all(&self, steps: &[Step<'_>]) -> Result<(), Error> {
         for (position, step) in steps.iter().enumerate() {
             self.check_interrupted()?;

@@ -7,7 +7,7 @@
 use api_types::Instance;
 use problem::Error;
 
-use super::task::Task;
+use super::task::RolloutTask;
 use crate::{
     deploy::{
         effects::{Agent, Engine},
@@ -17,7 +17,7 @@ use crate::{
     project::LocalContainer,
 };
 
-impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
+impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
     /// Returns the services that this stage starts here while another host serves them.
     pub(super) fn incoming_services(&self) -> Vec<&'a str> {
         let (release, changes) = (self.release, self.changes());

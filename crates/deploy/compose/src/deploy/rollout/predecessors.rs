@@ -4,7 +4,7 @@ use std::{cell::RefMut, net::SocketAddr};
 
 use problem::Error;
 
-use super::task::Task;
+use super::task::RolloutTask;
 use crate::{
     deploy::{
         effects::{ActionOutcome, Agent, Engine},
@@ -17,7 +17,7 @@ use crate::{
     project::LocalContainer,
 };
 
-impl<E: Engine, A: Agent> Task<'_, E, A> {
+impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     pub(super) fn release_record_mut(&self) -> RefMut<'_, ReleaseRecord> {
         RefMut::map(self.changes_mut(), |changes| &mut changes.record)
     }

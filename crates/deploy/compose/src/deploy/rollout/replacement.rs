@@ -3,7 +3,7 @@
 use docker::ContainerState;
 use problem::Error;
 
-use super::{health::RestartTolerance, rollback::TakeSnapshot, task::Task};
+use super::{health::RestartTolerance, rollback::TakeSnapshot, task::RolloutTask};
 use crate::{
     deploy::{
         effects::{ActionOutcome, Agent, Engine, RecreatePolicy},
@@ -14,7 +14,7 @@ use crate::{
     rules::verification::VerificationScope,
 };
 
-impl<E: Engine, A: Agent> Task<'_, E, A> {
+impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     pub(super) async fn replace(&self, replacement: &Replacement<'_>) -> Result<(), Error> {
         let name = replacement.services[0];
         self.await_dependencies(&replacement.services).await?;
@@ -250,7 +250,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    /// Restores the names set by [`Task::transfer_names`], because Compose names a recreated
+    /// Restores the names set by [`RolloutTask::transfer_names`], because Compose names a recreated
     /// container by its number.
     pub(super) async fn restore_container_names(&self, service: &str) -> Result<(), Error> {
         let stem = |name: &str| name.rsplit_once('-').map(|(stem, _)| stem.to_owned());

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, slice};
 use futures_util::future::join_all;
 use problem::{Error, Exit};
 
-use super::{health::RestartTolerance, task::Task};
+use super::{health::RestartTolerance, task::RolloutTask};
 use crate::{
     deploy::{
         effects::{ActionOutcome, Agent, Engine},
@@ -45,7 +45,7 @@ impl Predecessor {
     }
 }
 
-impl<E: Engine, A: Agent> Task<'_, E, A> {
+impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Decides whether to snapshot the services' old containers before they are removed.
     pub(super) fn snapshot_unless_stateful(&self, services: &[&str]) -> TakeSnapshot {
         if self.release.can_roll_back(services) {

@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::task::{POLL_INTERVAL, Task};
+use super::task::{POLL_INTERVAL, RolloutTask};
 use crate::{
     deploy::{
         effects::{Agent, Engine, is_agent_unavailable},
@@ -41,7 +41,7 @@ const DRAIN_EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 /// Interval at which traffic holds and deploy locks are renewed, so that they do not expire.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
-impl<E: Engine, A: Agent> Task<'_, E, A> {
+impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Takes containers out of the routes of all hosts, and lets their open calls end.
     pub(super) async fn drain(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut containers = containers.to_vec();
@@ -174,8 +174,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(outcome)
     }
 
-    /// Like [`Task::with_traffic_held`], but keeps withholding traffic after `task` succeeds, for
-    /// the next step.
+    /// Like [`RolloutTask::with_traffic_held`], but keeps withholding traffic after `task`
+    /// succeeds, for the next step.
     pub(super) async fn with_traffic_held_and_kept<T>(
         &self,
         services: &[&str],
@@ -305,7 +305,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         match routed {
             Err(error) if error.exit == Exit::Unrouted => {
                 self.warn_if_failed(Err(error));
-                self.rollout.is_unconfirmed.set(true);
+                self.rollout.has_unconfirmed_route.set(true);
                 Ok(())
             }
             routed => routed,

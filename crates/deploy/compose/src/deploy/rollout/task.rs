@@ -21,17 +21,17 @@ use crate::{
 /// Interval between polls of a container.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) struct Task<'a, E, A> {
+pub(super) struct RolloutTask<'a, E, A> {
     pub(super) rollout: &'a Rollout<'a, E, A>,
     pub(super) release: Release<'a>,
     pub(super) engine: &'a E,
     pub(super) agent: &'a A,
     number: usize,
-    phase: Cell<Phase>,
+    phase: Cell<TaskPhase>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum TaskPhase {
     /// The new version is being started and checked. Ctrl-C interrupts only this phase.
     Deploying,
     /// The new version has passed, and the old containers cannot be restored.
@@ -39,7 +39,7 @@ enum Phase {
     RollingBack,
 }
 
-impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
+impl<'a, E: Engine, A: Agent> RolloutTask<'a, E, A> {
     pub(super) fn new(rollout: &'a Rollout<'a, E, A>, number: usize) -> Self {
         Self {
             rollout,
@@ -47,7 +47,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
             engine: rollout.engine,
             agent: rollout.agent,
             number,
-            phase: Cell::new(Phase::Deploying),
+            phase: Cell::new(TaskPhase::Deploying),
         }
     }
 
@@ -104,23 +104,23 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
     }
 
     pub(super) fn check_interrupted(&self) -> Result<(), Error> {
-        if self.rollout.is_interrupted.get() && self.phase.get() == Phase::Deploying {
+        if self.rollout.is_interrupted.get() && self.phase.get() == TaskPhase::Deploying {
             return Err(Error::msg("interrupted"));
         }
         Ok(())
     }
 
     pub(super) fn begin_finishing(&self) {
-        self.phase.set(Phase::Finishing);
+        self.phase.set(TaskPhase::Finishing);
     }
 
     pub(super) fn begin_rollback(&self) {
         self.end_action(ActionOutcome::Failed);
-        self.phase.set(Phase::RollingBack);
+        self.phase.set(TaskPhase::RollingBack);
     }
 
     pub(super) fn is_rolling_back(&self) -> bool {
-        self.phase.get() == Phase::RollingBack
+        self.phase.get() == TaskPhase::RollingBack
     }
 
     /// The containers of these services, in their order.

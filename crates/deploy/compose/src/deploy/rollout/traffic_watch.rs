@@ -7,7 +7,7 @@ use deploy_state::{CallCount, ServiceStatus};
 use problem::Error;
 use tokio::time::Instant;
 
-use super::task::Task;
+use super::task::RolloutTask;
 use crate::{
     deploy::{
         effects::{ActionOutcome, Agent, Engine, InstanceCallStats},
@@ -31,7 +31,7 @@ struct CallTally {
     inconclusive_reason: Option<String>,
 }
 
-impl<E: Engine, A: Agent> Task<'_, E, A> {
+impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Watches the containers' error rate for half of the watch period, unless they listen on no
     /// port. If errors occur, waits longer for enough calls to decide.
     pub(super) async fn watch_calls(&self, containers: &[LocalContainer]) -> Result<(), Error> {

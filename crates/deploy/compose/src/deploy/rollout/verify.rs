@@ -5,14 +5,14 @@ use deploy_state::{Baseline, DeployEvent};
 use problem::Error;
 use tokio::time::Instant;
 
-use super::task::Task;
+use super::task::RolloutTask;
 use crate::{
     deploy::effects::{ActionOutcome, Agent, Engine},
     options::StageKind,
     rules::verification::{self, Verification, VerificationScope, add_other_failures},
 };
 
-impl<E: Engine, A: Agent> Task<'_, E, A> {
+impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Sends a deploy event to the agent. Errors are ignored: a lost event only weakens later
     /// checks, and the command has already warned if the agent rejects all events.
     pub(super) async fn report_event(&self, event: DeployEvent) {

@@ -15,10 +15,10 @@ use crate::{
     },
     engine::{store, volumes},
     options::Stage,
-    override_file::unmanaged::is_stray,
+    override_file::unmanaged::is_stray_container,
     plan,
     project::MountRecord,
-    rules::{CopyMode, data::apply},
+    rules::{CopyMode, data::decide_data_placement},
 };
 
 pub(super) const HOSTS: [usize; 2] = [0, 1];
@@ -104,7 +104,7 @@ impl View {
         );
         plan.stage = stage;
         let mut planned = self.containers.clone();
-        planned.retain(|container| !is_stray(&plan, container));
+        planned.retain(|container| !is_stray_container(&plan, container));
         (plan, planned)
     }
 }
@@ -230,7 +230,7 @@ impl ClusterModel {
         } else {
             CopyMode::No
         };
-        let decision = apply(self.name, &facts, copying, FixWording::Up);
+        let decision = decide_data_placement(self.name, &facts, copying, FixWording::Up);
         for check in &decision.failed_checks {
             assert!(check.is_about_data() && !check.problem.to_string().contains("SidecarData"));
         }

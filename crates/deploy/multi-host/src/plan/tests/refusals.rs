@@ -104,7 +104,7 @@ fn ssh() -> String {
     ];
     cases
         .map(|(title, destination, code, stderr)| {
-            let problem = login_error::explain(destination, Some(code), stderr);
+            let problem = login_error::explain_login_failure(destination, Some(code), stderr);
             assert_eq!(
                 problem.remedy_with_command().contains("--skip"),
                 title.starts_with("host is"),

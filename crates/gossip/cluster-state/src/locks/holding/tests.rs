@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use catalog::{DecisionContext, HomeReason, Homes, Timestamp};
+use catalog::{HomeDecisionMetadata, HomeReason, Homes, Timestamp};
 use discovery::docker::jobs::{Job, Jobs};
 use routes::View;
 
@@ -18,7 +18,7 @@ struct Rig {
 impl Rig {
     fn new() -> Self {
         let mut homes = Homes::default();
-        let occasion = DecisionContext {
+        let occasion = HomeDecisionMetadata {
             by: "b",
             reason: HomeReason::FirstStart,
             now: Timestamp::EPOCH,

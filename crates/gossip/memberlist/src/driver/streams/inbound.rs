@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 
 use super::budget::{Reservation, with_reservation};
 use super::reading::ReceivedMessage;
-use super::{ConnectionPermit, Exchange, ExchangeRole, StreamError, Streams};
+use super::{ConnectionPermit, ExchangeParams, ExchangeRole, StreamError, Streams};
 use crate::driver::core::CoreTask;
 use crate::node::Event;
 use crate::wire::error::EncryptionProblem;
@@ -181,11 +181,11 @@ impl Streams {
         let join = remote.join;
         // Encode the reply before merging the request: a restarted peer must see what this node had
         // stored about it before the restart.
-        let exchange = Exchange {
+        let exchange = ExchangeParams {
             join,
             // An empty member table means that the peer omitted it, since a real one lists at least
             // its sender.
-            may_be_brief: !join && remote.nodes.is_empty(),
+            may_omit_table: !join && remote.nodes.is_empty(),
             is_fetch,
             role: ExchangeRole::Responder {
                 theirs: remote.user_state.clone(),

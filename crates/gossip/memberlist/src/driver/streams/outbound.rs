@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::net::TcpStream;
 
 use super::budget::{Reservation, with_reservation};
-use super::{Exchange, ExchangeRole, StreamError, Streams};
+use super::{ExchangeParams, ExchangeRole, StreamError, Streams};
 use crate::driver::core::CoreTask;
 use crate::driver::sockets;
 use crate::driver::stats::micros;
@@ -94,9 +94,9 @@ impl Streams {
             .await
             .map_err(|_| StreamError::Stopped)?;
         let mut stream = self.dial(to).await?;
-        let exchange = Exchange {
+        let exchange = ExchangeParams {
             join,
-            may_be_brief: !join && !full,
+            may_omit_table: !join && !full,
             is_fetch: false,
             role: ExchangeRole::Initiator(to),
         };

@@ -295,7 +295,7 @@ fn burst_delays_other_sources_by_at_most_one_round() {
     for (source, number, urgent) in burst.chain([("other", 0, false)]) {
         let key = format!("{source} {urgent} {number}");
         let content = format!("{key} {}", "x".repeat(280)).into();
-        let priority = Priority {
+        let priority = BroadcastPriority {
             source: source.to_owned(),
             urgent,
             brief: None,

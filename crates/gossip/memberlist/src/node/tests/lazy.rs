@@ -43,10 +43,10 @@ fn round(bench: &mut TestNode) -> Sent {
 }
 
 /// Priority of a message that has a short form.
-fn brief() -> Priority {
-    Priority {
+fn brief() -> BroadcastPriority {
+    BroadcastPriority {
         brief: Some("short".into()),
-        ..Priority::default()
+        ..BroadcastPriority::default()
     }
 }
 

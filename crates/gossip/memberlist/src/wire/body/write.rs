@@ -6,13 +6,13 @@ use super::{
         message::{
             Ack, Alive, FailureReport, IndirectPing, Nack, NodeState, Ping, PushNode, ReplyAddress,
         },
-        msgpack::Writer,
+        msgpack::MsgpackWriter,
     },
     PushPullHeader,
 };
 
 pub(in crate::wire) fn encode_ping<Name: AsRef<str>>(out: &mut Vec<u8>, ping: &Ping<Name>) {
-    let mut writer = Writer(out);
+    let mut writer = MsgpackWriter(out);
     writer.write_map_header(2 + source_field_count(ping.source.as_ref()));
     writer
         .write_text_field("Node", ping.node.as_ref())
@@ -24,7 +24,7 @@ pub(in crate::wire) fn encode_indirect_ping<Name: AsRef<str>>(
     out: &mut Vec<u8>,
     ping: &IndirectPing<Name>,
 ) {
-    let mut writer = Writer(out);
+    let mut writer = MsgpackWriter(out);
     writer.write_map_header(5 + source_field_count(ping.source.as_ref()));
     writer
         .write_bool_field("Nack", ping.nack)
@@ -44,7 +44,10 @@ fn source_field_count<Name: AsRef<str>>(source: Option<&ReplyAddress<Name>>) -> 
     })
 }
 
-fn encode_source<Name: AsRef<str>>(writer: &mut Writer<'_>, source: Option<&ReplyAddress<Name>>) {
+fn encode_source<Name: AsRef<str>>(
+    writer: &mut MsgpackWriter<'_>,
+    source: Option<&ReplyAddress<Name>>,
+) {
     let Some(source) = source else { return };
     writer.write_bytes_field("SourceAddr", source.addr.as_bytes());
     if !source.node.as_ref().is_empty() {
@@ -56,14 +59,14 @@ fn encode_source<Name: AsRef<str>>(writer: &mut Writer<'_>, source: Option<&Repl
 }
 
 pub(in crate::wire) fn encode_ack<Octets: AsRef<[u8]>>(out: &mut Vec<u8>, ack: &Ack<Octets>) {
-    Writer(out)
+    MsgpackWriter(out)
         .write_map_header(2)
         .write_bytes_field("Payload", ack.payload.as_ref())
         .write_uint_field("SeqNo", ack.seq_no.into());
 }
 
 pub(in crate::wire) fn encode_nack(out: &mut Vec<u8>, nack: &Nack) {
-    Writer(out)
+    MsgpackWriter(out)
         .write_map_header(1)
         .write_uint_field("SeqNo", nack.seq_no.into());
 }
@@ -80,7 +83,7 @@ pub(in crate::wire) fn encode_failure_report<Name: AsRef<str>>(
         incarnation != u32::MAX || from == node,
         "{node} accused at {incarnation}"
     );
-    let mut writer = Writer(out);
+    let mut writer = MsgpackWriter(out);
     writer
         .write_map_header(4)
         .write_text_field("ClusterName", cluster_name)
@@ -97,7 +100,7 @@ pub(in crate::wire) fn encode_alive<Name: AsRef<str>, Octets: AsRef<[u8]>>(
 ) {
     let node = alive.node.as_ref();
     debug_assert!(alive.incarnation > 0, "{node} alive at incarnation 0");
-    let mut writer = Writer(out);
+    let mut writer = MsgpackWriter(out);
     writer
         .write_map_header(7)
         .write_bytes_field("Addr", alive.addr.as_bytes())
@@ -116,7 +119,7 @@ pub(in crate::wire) fn encode_push_pull_header(
     cluster_name: &str,
     header: &PushPullHeader,
 ) {
-    let mut writer = Writer(out);
+    let mut writer = MsgpackWriter(out);
     writer
         .write_map_header(4)
         .write_text_field("ClusterName", cluster_name)
@@ -137,7 +140,7 @@ pub(in crate::wire) fn encode_push_node(out: &mut Vec<u8>, node: &PushNode) {
         NodeState::Dead => 2,
         NodeState::Left => 3,
     };
-    let mut writer = Writer(out);
+    let mut writer = MsgpackWriter(out);
     writer
         .write_map_header(7)
         .write_bytes_field("Addr", node.addr.as_bytes());
@@ -152,19 +155,19 @@ pub(in crate::wire) fn encode_push_node(out: &mut Vec<u8>, node: &PushNode) {
 }
 
 pub(in crate::wire) fn encode_user_header(out: &mut Vec<u8>, bytes: usize) {
-    Writer(out)
+    MsgpackWriter(out)
         .write_map_header(1)
         .write_uint_field("UserMsgLen", bytes as u64);
 }
 
 pub(in crate::wire) fn encode_error(out: &mut Vec<u8>, text: &str) {
-    Writer(out)
+    MsgpackWriter(out)
         .write_map_header(1)
         .write_text_field("Error", text);
 }
 
 pub(in crate::wire) fn encode_compress(out: &mut Vec<u8>, data: &[u8]) {
-    Writer(out)
+    MsgpackWriter(out)
         .write_map_header(2)
         .write_uint_field("Algo", 0)
         .write_bytes_field("Buf", data);

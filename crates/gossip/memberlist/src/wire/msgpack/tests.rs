@@ -4,9 +4,11 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn written(write: impl for<'w, 'o> FnOnce(&'w mut Writer<'o>) -> &'w mut Writer<'o>) -> Vec<u8> {
+fn written(
+    write: impl for<'w, 'o> FnOnce(&'w mut MsgpackWriter<'o>) -> &'w mut MsgpackWriter<'o>,
+) -> Vec<u8> {
     let mut out = Vec::new();
-    write(&mut Writer(&mut out));
+    write(&mut MsgpackWriter(&mut out));
     out
 }
 
@@ -18,7 +20,7 @@ fn fields(input: &[u8]) -> Result<Vec<(&[u8], Value<'_>)>, MsgpackProblem> {
 }
 
 fn scan(input: &[u8]) -> Result<ScanProgress, MsgpackProblem> {
-    Scanner::for_structure_at(0).scan(input)
+    MsgpackScanner::for_structure_at(0).scan(input)
 }
 
 /// Encodes the structure `{"k": value}`.
@@ -216,7 +218,7 @@ fn declared_lengths_beyond_the_input_are_errors() {
 #[test]
 fn scanner_resumes_where_it_stopped() {
     let input = b"\x83\xa1a\x93\x01\x02\xda\x00\x03xyz\xa1b\x81\x01\x90\xa1c\xcf\x00\x00\x00\x00\x00\x00\x00\x01";
-    let mut scanner = Scanner::for_structure_at(0);
+    let mut scanner = MsgpackScanner::for_structure_at(0);
     for end in 0..input.len() {
         match scanner.scan(&input[..end]) {
             Ok(ScanProgress::Needs(needed)) => assert!(needed > end && needed <= input.len()),

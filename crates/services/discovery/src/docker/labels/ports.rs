@@ -27,7 +27,7 @@ use super::{
     HOST_NETWORK, MappingContext, NETWORK_LABEL, SERVICE_PORT_LABEL_PREFIX, has_network_label,
     ignored_label_diagnostic, is_unpublished, parse_port_suffix, remedy,
 };
-use crate::{Diagnostic, binding::Binding, docker::project};
+use crate::{Diagnostic, binding::PublishedTcpPort, docker::project};
 
 /// Maximum number of a container's IP addresses that its health check may use.
 const CHECKED_ADDRESSES_MAX: usize = 4;
@@ -40,7 +40,7 @@ pub(super) struct ContainerPorts {
     /// Ports of the service record, deduplicated, in Docker's order with private ports last.
     pub(super) announced: Vec<Port>,
     /// All TCP bindings, sorted.
-    pub(super) bindings: Vec<Binding>,
+    pub(super) bindings: Vec<PublishedTcpPort>,
 }
 
 /// Returns the published TCP and UDP ports, or the container's own ports if it has the label
@@ -110,7 +110,7 @@ pub(in crate::docker) fn with_unlisted_ports(
     let is_labelled = |port: &PublishedPort| {
         container.port_label(port.private()).is_some() && port.public().is_none()
     };
-    container.with_exposed(
+    container.with_exposed_ports(
         inspected
             .iter()
             .filter(|port| project::has_named_ports(container) || is_labelled(port)),
@@ -220,7 +220,7 @@ impl ContainerPorts {
             if let Some(host) = HostAddress::parse(listed.ip())
                 && protocol == Protocol::Tcp
             {
-                self.bindings.push(Binding {
+                self.bindings.push(PublishedTcpPort {
                     container_port: private,
                     host,
                     port,
@@ -228,7 +228,7 @@ impl ContainerPorts {
                 });
             }
             let Some(ip) = announced_ip(listed, advertise_ip) else {
-                if service_port != 0 && !is_announced(container, listed, advertise_ip) {
+                if service_port != 0 && !has_announced_binding(container, listed, advertise_ip) {
                     warnings.push(remedy::diagnose_wrong_ip_family(
                         container,
                         listed,
@@ -269,7 +269,7 @@ impl ContainerPorts {
             if let Some(host @ HostAddress::One(address)) = HostAddress::parse(ip)
                 && protocol == Protocol::Tcp
             {
-                self.bindings.push(Binding {
+                self.bindings.push(PublishedTcpPort {
                     container_port: port,
                     host,
                     port,
@@ -316,7 +316,11 @@ fn announced_ip(listed: &PublishedPort, advertise_ip: IpAddr) -> Option<String> 
 }
 
 /// Whether another binding of the same container port is announced.
-fn is_announced(container: &Container, port: &PublishedPort, advertise_ip: IpAddr) -> bool {
+fn has_announced_binding(
+    container: &Container,
+    port: &PublishedPort,
+    advertise_ip: IpAddr,
+) -> bool {
     container.ports().iter().any(|other| {
         other.private() == port.private()
             && other.kind() == port.kind()

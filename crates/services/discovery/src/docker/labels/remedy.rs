@@ -52,8 +52,8 @@ pub(super) fn diagnose_port_labels(
                 leading_port(value),
             ),
         };
-        let meant =
-            meant.unwrap_or_else(|| spare_port(context.naming.service_name(container), port));
+        let meant = meant
+            .unwrap_or_else(|| spare_service_port(context.naming.service_name(container), port));
         Some(ignored_label_diagnostic(label, value, reason).set_label(label, meant))
     })
 }
@@ -69,7 +69,7 @@ fn leading_port(text: &str) -> Option<u16> {
 }
 
 /// A ServicePort that is probably free, and the same for all instances of a service.
-pub(super) fn spare_port(service: &str, port: u16) -> u16 {
+pub(super) fn spare_service_port(service: &str, port: u16) -> u16 {
     let mix = |hash: u16, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
     SPARE_PORT_RANGE_START + service.bytes().fold(port, mix) % 10_000
 }

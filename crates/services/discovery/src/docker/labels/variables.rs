@@ -136,7 +136,7 @@ fn diagnose_registrator_variables(
     if let Some(port) = port {
         remark = remark.set_label(
             &format!("{SERVICE_PORT_LABEL_PREFIX}{port}"),
-            remedy::spare_port(service, port),
+            remedy::spare_service_port(service, port),
         );
     }
     Some(remark)

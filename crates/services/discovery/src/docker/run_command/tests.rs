@@ -28,9 +28,9 @@ fn line(settings: &[(&str, Value)], labels: &[(&str, Option<&str>)]) -> Result<S
         *keys.fold(&mut old, |parent, key| &mut parent[key]) = value.clone();
     }
     let owned = |(label, value): &(&str, Option<&str>)| ((*label).into(), value.map(Into::into));
-    let correction = Correction {
+    let correction = ContainerCorrection {
         labels: labels.iter().map(owned).collect(),
-        ..Correction::default()
+        ..ContainerCorrection::default()
     };
     recreate_command(&old, &image(), &correction, Some("ServiceName"))
 }

@@ -327,7 +327,7 @@ pub(super) struct Source {
     pub(super) events_rx: mpsc::Receiver<(SourceName, SourceEvent)>,
     pub(super) shutdown: CancellationToken,
     pub(super) task: JoinHandle<()>,
-    pub(super) sources_tx: watch::Sender<Sources>,
+    pub(super) sources_tx: watch::Sender<DiscoveryStatus>,
 }
 
 impl Source {

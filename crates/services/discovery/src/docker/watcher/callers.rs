@@ -108,7 +108,7 @@ impl DockerWatcher {
             .and_then(|tracked| tracked.connected_at);
         RunningCaller {
             name: name.unwrap_or_else(|| owner.display_name()).to_owned(),
-            origins: addresses.chain(groups).collect(),
+            caller_keys: addresses.chain(groups).collect(),
             since: connected
                 .unwrap_or_else(|| SystemTime::UNIX_EPOCH + Duration::from_secs(created)),
         }

@@ -9,7 +9,7 @@ use problem::{Problem, shell_quote};
 use tokio::time::Instant;
 
 use super::{
-    super::{correction::Correction, labels},
+    super::{correction::ContainerCorrection, labels},
     DockerWatcher,
     isolation::PrivatePorts,
     problems,
@@ -75,7 +75,7 @@ impl DockerWatcher {
         // Treat ports that cannot be published on this host's address as unpublished.
         let unpublishable = labels::unpublishable_ports(&container, self.config.advertise_ip);
         if !unpublishable.is_empty() {
-            container = Cow::Owned(container.with_unpublished(&unpublishable));
+            container = Cow::Owned(container.with_unpublished_ports(&unpublishable));
         }
         (container, unpublishable)
     }
@@ -92,7 +92,7 @@ impl DockerWatcher {
         let id = short_id(&container.id);
         let is_stopping = event_override == Some(EventOverride::Stopping);
         let is_paused = container.is_paused() || event_override == Some(EventOverride::Paused);
-        self.begin_observation(container).await;
+        self.start_socket_observer(container).await;
         let private = self
             .find_private_ports(container, is_stopping || is_paused)
             .await;
@@ -130,8 +130,12 @@ impl DockerWatcher {
             .and_then(|instance| instance.engine_health.as_ref());
         // All problems share one correction, so that the user only has to recreate the container
         // once.
-        let correction =
-            Correction::for_container(container, self.config.mapping_context(), health, required);
+        let correction = ContainerCorrection::for_container(
+            container,
+            self.config.mapping_context(),
+            health,
+            required,
+        );
         let has_users = self.has_network_users(&container.id)
             || listed
                 .iter()
@@ -160,7 +164,7 @@ impl DockerWatcher {
 
         let mut instance = mapped.instance?;
         instance.is_leaving |= is_stopping || is_paused;
-        self.apply_observation(container, &mut instance);
+        self.apply_observed_sockets(container, &mut instance);
         instance.guidance = TroubleshootingHints {
             inspect_command: problems::logs_command(container),
             remedy,

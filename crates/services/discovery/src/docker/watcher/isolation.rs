@@ -88,12 +88,12 @@ pub(super) struct PrivatePorts {
     /// too.
     pub(super) observed: Vec<ContainerPort>,
     target: ReachabilityTarget,
-    engine: EngineLocation,
+    engine: DaemonLocation,
 }
 
 /// Where the Docker daemon's bridges are, relative to this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum EngineLocation {
+enum DaemonLocation {
     Host,
     Rootless,
     Remote,
@@ -103,18 +103,18 @@ enum EngineLocation {
 
 /// The next step of the reachability tests: a new round is due, or one test has finished. Handled
 /// by [`DockerWatcher::handle_reachability_step`].
-pub(super) enum IsolationStep {
+pub(super) enum ReachabilityStep {
     Round,
     Tested(Box<(ReachabilityTarget, Reachability)>),
 }
 
 impl ReachabilityTests {
     /// Waits for the next round of tests, or the result of one. Cancel safe.
-    pub(super) async fn next_step(&mut self) -> IsolationStep {
+    pub(super) async fn next_step(&mut self) -> ReachabilityStep {
         tokio::select! {
-            () = sleep_until_some(self.next_round), if self.running.is_empty() => IsolationStep::Round,
+            () = sleep_until_some(self.next_round), if self.running.is_empty() => ReachabilityStep::Round,
             Some(tested) = self.running.join_next() => {
-                tested.map_or(IsolationStep::Round, |tested| IsolationStep::Tested(Box::new(tested)))
+                tested.map_or(ReachabilityStep::Round, |tested| ReachabilityStep::Tested(Box::new(tested)))
             }
         }
     }
@@ -149,10 +149,10 @@ impl PrivatePorts {
     }
 
     /// Whether the fix for the unreachable ports is to publish them with `-p`.
-    fn needs_publication(&self, container: &Container) -> bool {
+    fn needs_publish_option(&self, container: &Container) -> bool {
         let is_elsewhere = matches!(
             self.engine,
-            EngineLocation::Rootless | EngineLocation::Remote
+            DaemonLocation::Rootless | DaemonLocation::Remote
         );
         let is_task = container.label(labels::SWARM_SERVICE_LABEL).is_some();
         (is_elsewhere || is_task)
@@ -164,7 +164,7 @@ impl PrivatePorts {
     pub(super) fn port_publishing_edits(&self, container: &Container) -> Vec<ContainerEdit> {
         let mut ports = labels::private_ports(container, &[]);
         ports.retain(|(port, _)| {
-            self.reachability.unreachable.contains(port) && self.needs_publication(container)
+            self.reachability.unreachable.contains(port) && self.needs_publish_option(container)
         });
         let publish = |(port, protocol)| match protocol {
             Protocol::Tcp => ContainerEdit::Publish(port, port.to_string()),
@@ -199,7 +199,7 @@ impl PrivatePorts {
         // The fix command is confidential: it repeats the container's whole configuration,
         // including its health checks.
         let problem = problem.clone().confidential(&problem.what);
-        if self.target.addresses.is_empty() && self.engine != EngineLocation::Remote {
+        if self.target.addresses.is_empty() && self.engine != DaemonLocation::Remote {
             return Some(
                 problem
                     .because("the container has no address")
@@ -212,7 +212,7 @@ impl PrivatePorts {
             .map(|(name, _)| name)
             .eq([SWARM_INGRESS_NETWORK]);
         let obstacle =
-            obstacle.filter(|_| self.engine != EngineLocation::Remote && !is_behind_mesh);
+            obstacle.filter(|_| self.engine != DaemonLocation::Remote && !is_behind_mesh);
         let (cause, direct) = match self.engine {
             _ if self.reachability.is_bridged => (
                 format!("{ip} does not answer"),
@@ -222,20 +222,20 @@ impl PrivatePorts {
                 format!("{ip} serves only the swarm's routing mesh"),
                 "publish the port with mode=host".to_owned(),
             ),
-            EngineLocation::Rootless => (
+            DaemonLocation::Rootless => (
                 "Docker is rootless".to_owned(),
                 "publish the port".to_owned(),
             ),
-            EngineLocation::Remote => (
+            DaemonLocation::Remote => (
                 "Docker runs on another host".to_owned(),
                 "publish the port".to_owned(),
             ),
-            EngineLocation::Host | EngineLocation::Unknown => (
+            DaemonLocation::Host | DaemonLocation::Unknown => (
                 format!("{ip} is not on a bridge of this host"),
                 "connect the container to a bridge network that is not isolated".to_owned(),
             ),
         };
-        let (direct, command) = match self.needs_publication(container) {
+        let (direct, command) = match self.needs_publish_option(container) {
             true => (remedy, command),
             false => (direct.as_str(), ""),
         };
@@ -334,9 +334,9 @@ impl DockerWatcher {
             _ => self.client.inspect(&container.id).await.unwrap_or_default(),
         };
         let engine = self
-            .engine_location()
+            .daemon_location()
             .await
-            .unwrap_or(EngineLocation::Unknown);
+            .unwrap_or(DaemonLocation::Unknown);
         let mut target = ReachabilityTarget {
             id: container.id.clone(),
             process: inspected.process,
@@ -345,7 +345,7 @@ impl DockerWatcher {
             bridged: Vec::new(),
         };
         if let Some(previous) = &previous
-            && (inspected.process.is_none() || engine == EngineLocation::Unknown)
+            && (inspected.process.is_none() || engine == DaemonLocation::Unknown)
             && previous.target.process.is_some()
         {
             // The container has just exited, or Docker is not responding.
@@ -360,14 +360,14 @@ impl DockerWatcher {
         for (network, address) in addresses {
             // A network whose driver is empty may be a bridge too, since a Docker socket proxy may
             // hide the driver.
-            if engine == EngineLocation::Host
+            if engine == DaemonLocation::Host
                 && target.bridged.len() < TESTED_ADDRESSES_MAX
                 && ["bridge", ""].contains(&&*self.cached_network(network).await.driver)
             {
                 target.bridged.push(address);
             }
         }
-        if target.addresses.is_empty() && self.has_user_network(&inspected).await {
+        if target.addresses.is_empty() && self.has_user_mode_network(&inspected).await {
             target.addresses.push(Ipv4Addr::LOCALHOST.into());
         }
         let way = match previous {
@@ -396,18 +396,18 @@ impl DockerWatcher {
         }
     }
 
-    async fn engine_location(&mut self) -> Result<EngineLocation, EngineError> {
+    async fn daemon_location(&mut self) -> Result<DaemonLocation, EngineError> {
         Ok(if !self.client.is_local() {
-            EngineLocation::Remote
+            DaemonLocation::Remote
         } else if self.client.is_rootless().await? {
-            EngineLocation::Rootless
+            DaemonLocation::Rootless
         } else {
-            EngineLocation::Host
+            DaemonLocation::Host
         })
     }
 
     /// Whether a container, or its Podman pod, uses user-mode networking ([`USER_NETWORK_MODES`]).
-    async fn has_user_network(&self, inspected: &ContainerDetails) -> bool {
+    async fn has_user_mode_network(&self, inspected: &ContainerDetails) -> bool {
         let mode = match inspected.network_mode.strip_prefix("container:") {
             Some(owner) => {
                 let owner = self.client.try_inspect(owner).await;
@@ -420,8 +420,8 @@ impl DockerWatcher {
 
     /// Starts a round of reachability tests, or handles a result by refreshing the container if its
     /// reachability changed.
-    pub(super) fn handle_reachability_step(&mut self, step: IsolationStep) {
-        let IsolationStep::Tested(tested) = step else {
+    pub(super) fn handle_reachability_step(&mut self, step: ReachabilityStep) {
+        let ReachabilityStep::Tested(tested) = step else {
             return self.start_test_round();
         };
         let (target, way) = *tested;

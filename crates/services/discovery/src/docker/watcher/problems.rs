@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{
     super::{
         compose,
-        correction::Correction,
+        correction::ContainerCorrection,
         labels::{self, variables},
         project, run_command,
     },
@@ -39,11 +39,11 @@ impl DockerWatcher {
     pub(super) async fn remedy_and_command(
         &mut self,
         container: &Container,
-        correction: &Correction,
+        correction: &ContainerCorrection,
         has_users: bool,
     ) -> (String, String) {
         let remedy = format!("recreate it {correction}");
-        if *correction == Correction::default() {
+        if *correction == ContainerCorrection::default() {
             return (
                 "recreate the container with corrected settings".to_owned(),
                 String::new(),
@@ -63,7 +63,7 @@ impl DockerWatcher {
             return advice.clone();
         }
         let described = timeout_at(
-            self.describe_until,
+            self.inspect_deadline,
             self.client.inspect_raw_with_image(&container.id),
         )
         .await;
@@ -99,10 +99,13 @@ impl DockerWatcher {
             return None;
         }
         let known = &mut self.tracked.entry(&container.id).variables;
-        if known.is_none() && Instant::now() < self.describe_until {
+        if known.is_none() && Instant::now() < self.inspect_deadline {
             let request = self.client.inspect_full(&container.id);
             // If the inspection fails, the next container listing retries it.
-            let described = timeout_at(self.describe_until, request).await.ok()?.ok()?;
+            let described = timeout_at(self.inspect_deadline, request)
+                .await
+                .ok()?
+                .ok()?;
             *known = Some(variables::select_label_like(&described.config.env));
         }
         variables::diagnose_misplaced_labels(container, known.as_ref()?, &self.config.naming)
@@ -110,7 +113,7 @@ impl DockerWatcher {
 
     /// On a start event, records whether Docker's restart policy caused it. The exit event cannot
     /// show that, because Docker decides later.
-    pub(super) async fn note_start(&mut self, id: &str) {
+    pub(super) async fn detect_policy_restart(&mut self, id: &str) {
         let crash = self
             .known_crash(short_id(id))
             .and_then(|instance| instance.crash.as_ref());
@@ -122,7 +125,7 @@ impl DockerWatcher {
                 .inspect(id)
                 .await
                 .is_ok_and(|container| container.is_restarted)
-            && let Ok(listing) = self.client.list_one(id).await
+            && let Ok(listing) = self.client.list_running_by_id(id).await
             && let Some(container) = listing.containers.first()
         {
             self.note_restart(container, code).await;
@@ -157,7 +160,12 @@ impl DockerWatcher {
     /// Whether a container is in a restart loop, and was neither stopped nor removed.
     pub(super) async fn is_still_restarting(&mut self, id: &str) -> bool {
         let is_listed = |listing: ContainerListing| !listing.containers.is_empty();
-        self.is_restarting(id) && self.client.list_one(id).await.is_ok_and(is_listed)
+        self.is_restarting(id)
+            && self
+                .client
+                .list_running_by_id(id)
+                .await
+                .is_ok_and(is_listed)
     }
 
     /// Records that Docker is restarting a container that exited with this code.

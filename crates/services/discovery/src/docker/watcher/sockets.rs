@@ -27,7 +27,7 @@ const NAMED_SERVICES_MAX: usize = 4;
 impl DockerWatcher {
     /// Polls a container before it is first announced, so that a restarted agent does not withdraw
     /// any port.
-    pub(super) async fn begin_observation(&mut self, container: &Container) {
+    pub(super) async fn start_socket_observer(&mut self, container: &Container) {
         let id = &container.id;
         let is_wanted = project::has_named_ports(container) && !labels::is_hidden(container);
         if !is_wanted || self.tracked.entry(id).observation.is_some() {
@@ -53,7 +53,11 @@ impl DockerWatcher {
     /// A worker may inherit `EXPOSE` from a server's image without ever opening those ports. If the
     /// deploy accepted the service without a listening port, the exposed ports therefore count as
     /// undeclared until the container listens on one of them.
-    pub(super) fn apply_observation(&mut self, container: &Container, instance: &mut Instance) {
+    pub(super) fn apply_observed_sockets(
+        &mut self,
+        container: &Container,
+        instance: &mut Instance,
+    ) {
         let Some(observation) = &mut self.tracked.entry(&container.id).observation else {
             return;
         };
@@ -93,7 +97,7 @@ impl DockerWatcher {
 
     fn schedule_poll(&mut self) {
         self.poll_at = self
-            .observations()
+            .socket_observers()
             .map(|(_, observation)| observation.due_at)
             .min();
     }
@@ -101,7 +105,7 @@ impl DockerWatcher {
     /// Polls the containers that are due, and announces their changes.
     pub(super) async fn poll_sockets(&mut self) -> Result<(), SessionEnd> {
         let now = Instant::now();
-        let all = self.observations().map(|(_, observation)| observation);
+        let all = self.socket_observers().map(|(_, observation)| observation);
         let mut due = Vec::from_iter(all.filter(|observation| observation.due_at <= now).cloned());
         self.forced_reads.assign_due_reads(&mut due, now);
         for polled in poll_batch(due).await {
@@ -122,7 +126,7 @@ impl DockerWatcher {
     /// Returns a problem if the agent cannot see the processes of some containers.
     pub(super) fn hidden_sockets_problem(&self) -> Option<Problem> {
         let hidden = self
-            .observations()
+            .socket_observers()
             .filter(|(_, observation)| observation.visibility == ProcessVisibility::Hidden);
         let instances = hidden.filter_map(|(id, _)| self.announced.get(id));
         // Skip leaving containers: one that was killed may take a long time to exit.
@@ -149,7 +153,7 @@ impl DockerWatcher {
     }
 
     /// Returns the socket observer of each observed container, with the container's short ID.
-    fn observations(&self) -> impl Iterator<Item = (&str, &SocketObserver)> {
+    fn socket_observers(&self) -> impl Iterator<Item = (&str, &SocketObserver)> {
         self.tracked
             .iter()
             .filter_map(|(id, tracked)| Some((id, tracked.observation.as_ref()?)))

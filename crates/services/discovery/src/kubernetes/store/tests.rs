@@ -1,16 +1,16 @@
 use serde_json::{Value, json};
 
 use super::{
-    super::{objects::Object, test_recordings::items},
+    super::{objects::KeyedObject, test_recordings::items},
     *,
 };
 
-fn object<T: KubernetesObject>(object: Value) -> Object<T> {
+fn object<T: KubernetesObject>(object: Value) -> KeyedObject<T> {
     serde_json::from_value(object).unwrap()
 }
 
 /// A ready pod of `web` on `node-a`, modified by `change`.
-fn pod(uid: &str, change: impl FnOnce(&mut Value)) -> Object<Pod> {
+fn pod(uid: &str, change: impl FnOnce(&mut Value)) -> KeyedObject<Pod> {
     let mut pod = json!({
         "metadata": { "uid": uid, "name": uid, "namespace": "shop", "creationTimestamp": "2026-02-03T09:15:27Z",
             "labels": { "ServiceName": "web" } },
@@ -21,14 +21,14 @@ fn pod(uid: &str, change: impl FnOnce(&mut Value)) -> Object<Pod> {
     object(pod)
 }
 
-fn service(namespace: &str, name: &str, ports: Value) -> Object<KubeService> {
+fn service(namespace: &str, name: &str, ports: Value) -> KeyedObject<KubeService> {
     object(json!({
         "metadata": { "namespace": namespace, "name": name, "labels": { "ServiceName": "web" } },
         "spec": { "ports": ports },
     }))
 }
 
-fn node(name: &str, ip: &str) -> Object<Node> {
+fn node(name: &str, ip: &str) -> KeyedObject<Node> {
     let addresses = json!([
         { "type": "ExternalIP", "address": "203.0.113.9" }, { "type": "InternalIP", "address": ip },
     ]);
@@ -36,20 +36,20 @@ fn node(name: &str, ip: &str) -> Object<Node> {
 }
 
 /// A store that has listed two nodes, a Service and these pods, and the resulting update.
-fn store(node_name: Option<&str>, pods: Vec<Object<Pod>>) -> (KubernetesStore, StoreUpdate) {
+fn store(node_name: Option<&str>, pods: Vec<KeyedObject<Pod>>) -> (KubernetesStore, StoreUpdate) {
     let mut store = KubernetesStore::new(node_name.map(str::to_owned));
     let ports = json!([{ "port": 10020, "nodePort": 30020 }]);
-    let update = store.apply_service(Event::InitApply(service("shop", "web", ports)));
+    let update = store.apply_service(ObjectEvent::InitApply(service("shop", "web", ports)));
     assert!(update.events.is_empty());
-    assert!(store.apply_service(Event::InitDone).events.is_empty());
+    assert!(store.apply_service(ObjectEvent::InitDone).events.is_empty());
     for (name, ip) in [("node-a", "10.30.0.4"), ("node-b", "10.30.0.5")] {
-        store.apply_node(Event::InitApply(node(name, ip)));
+        store.apply_node(ObjectEvent::InitApply(node(name, ip)));
     }
-    assert!(store.apply_node(Event::InitDone).events.is_empty());
+    assert!(store.apply_node(ObjectEvent::InitDone).events.is_empty());
     for pod in pods {
-        store.apply_pod(Event::InitApply(pod));
+        store.apply_pod(ObjectEvent::InitApply(pod));
     }
-    let update = store.apply_pod(Event::InitDone);
+    let update = store.apply_pod(ObjectEvent::InitDone);
     (store, update)
 }
 
@@ -144,11 +144,11 @@ fn announces_only_eligible_pods() {
 fn uses_only_services_of_the_pod_namespace() {
     let (mut store, _) = store(None, vec![pod("a", |_| {})]);
     let other = service("other", "web", json!([{ "port": 1, "nodePort": 30001 }]));
-    let update = store.apply_service(Event::Apply(other));
+    let update = store.apply_service(ObjectEvent::Apply(other));
     assert_eq!(announced(&update)[0].service.port_list().len(), 1);
     // A second Service adds its ports; of two with one port the first by name counts.
     let ports = json!([{ "port": 10020, "nodePort": 30099 }, { "port": 10021, "nodePort": 30021 }]);
-    let update = store.apply_service(Event::Apply(service("shop", "web-2", ports)));
+    let update = store.apply_service(ObjectEvent::Apply(service("shop", "web-2", ports)));
     let ports = announced(&update)[0].service.port_list();
     let ports: Vec<_> = ports
         .iter()
@@ -156,8 +156,8 @@ fn uses_only_services_of_the_pod_namespace() {
         .collect();
     assert_eq!(ports, [(10020, 30020), (10021, 30021)]);
 
-    store.apply_service(Event::Delete(service("shop", "web", json!([]))));
-    let update = store.apply_service(Event::Delete(service("shop", "web-2", json!([]))));
+    store.apply_service(ObjectEvent::Delete(service("shop", "web", json!([]))));
+    let update = store.apply_service(ObjectEvent::Delete(service("shop", "web-2", json!([]))));
     assert_eq!(announced(&update)[0].service.ports, None);
     let remark = &update.remarks[0].1[0];
     assert!(remark.contains("ServiceName=web"), "{remark}");
@@ -167,30 +167,40 @@ fn uses_only_services_of_the_pod_namespace() {
 fn sends_only_relevant_changes() {
     let (mut store, _) = store(Some("node-a"), vec![pod("a", |_| {})]);
     let heartbeat = pod("a", |pod| pod["status"]["startTime"] = "later".into());
-    assert!(store.apply_pod(Event::Apply(heartbeat)).events.is_empty());
+    assert!(
+        store
+            .apply_pod(ObjectEvent::Apply(heartbeat))
+            .events
+            .is_empty()
+    );
     let same_node = node("node-a", "10.30.0.4");
-    assert!(store.apply_node(Event::Apply(same_node)).events.is_empty());
+    assert!(
+        store
+            .apply_node(ObjectEvent::Apply(same_node))
+            .events
+            .is_empty()
+    );
 
-    let update = store.apply_pod(Event::Apply(pod("b", |_| {})));
+    let update = store.apply_pod(ObjectEvent::Apply(pod("b", |_| {})));
     assert!(matches!(&update.events[..], [SourceEvent::Apply(new)] if new.service.id == "b"));
     assert_eq!(store.instance_count(), 2);
     let leaving = pod("b", |pod| {
         pod["metadata"]["deletionTimestamp"] = "now".into();
     });
-    let update = store.apply_pod(Event::Apply(leaving.clone()));
+    let update = store.apply_pod(ObjectEvent::Apply(leaving.clone()));
     assert_eq!(update.events, [SourceEvent::Delete { id: "b".to_owned() }]);
     assert_eq!(update.remarks[0].1.len(), 1);
     // Deleting a pod removes its diagnostic, even if the pod was no longer announced.
-    let update = store.apply_pod(Event::Delete(leaving));
+    let update = store.apply_pod(ObjectEvent::Delete(leaving));
     assert!(update.events.is_empty());
     assert_eq!(update.remarks, [("shop/b".to_owned(), Vec::new())]);
 
     // A listing without any difference sends no events, one with a difference is complete.
-    store.apply_pod(Event::Init);
-    store.apply_pod(Event::InitApply(pod("a", |_| {})));
-    assert!(store.apply_pod(Event::InitDone).events.is_empty());
-    store.apply_pod(Event::Init);
-    let update = store.apply_pod(Event::InitDone);
+    store.apply_pod(ObjectEvent::Init);
+    store.apply_pod(ObjectEvent::InitApply(pod("a", |_| {})));
+    assert!(store.apply_pod(ObjectEvent::InitDone).events.is_empty());
+    store.apply_pod(ObjectEvent::Init);
+    let update = store.apply_pod(ObjectEvent::InitDone);
     assert_eq!(update.events, [SourceEvent::Init, SourceEvent::InitDone]);
     assert_eq!(store.instance_count(), 0);
 }
@@ -213,12 +223,12 @@ fn recorded(service: &str, change: impl FnOnce([&mut Value; 3])) -> (Service, Ve
     service["spec"]["selector"] = json!({ "app": "web" });
     change([&mut pod, &mut service, &mut node]);
     let mut store = KubernetesStore::new(None);
-    store.apply_service(Event::InitApply(object(service)));
-    store.apply_service(Event::InitDone);
-    store.apply_node(Event::InitApply(object(node)));
-    store.apply_node(Event::InitDone);
-    store.apply_pod(Event::InitApply(object(pod)));
-    let update = store.apply_pod(Event::InitDone);
+    store.apply_service(ObjectEvent::InitApply(object(service)));
+    store.apply_service(ObjectEvent::InitDone);
+    store.apply_node(ObjectEvent::InitApply(object(node)));
+    store.apply_node(ObjectEvent::InitDone);
+    store.apply_pod(ObjectEvent::InitApply(object(pod)));
+    let update = store.apply_pod(ObjectEvent::InitDone);
     let remarks = update.remarks.iter().flat_map(|entry| entry.1.clone());
     (announced(&update)[0].service.clone(), remarks.collect())
 }

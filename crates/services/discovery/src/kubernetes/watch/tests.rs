@@ -44,11 +44,11 @@ fn line(kind: &str, name: &str, version: u32) -> String {
 fn drain(list_watch: &mut ListWatch<Node>) -> Vec<String> {
     let events = std::iter::from_fn(|| list_watch.pop_event());
     let lines = events.map(|event| match event {
-        Event::Init => "init".to_owned(),
-        Event::InitApply(node) => format!("listed {}", node.key),
-        Event::InitDone => "done".to_owned(),
-        Event::Apply(node) => format!("apply {}", node.key),
-        Event::Delete(node) => format!("delete {}", node.key),
+        ObjectEvent::Init => "init".to_owned(),
+        ObjectEvent::InitApply(node) => format!("listed {}", node.key),
+        ObjectEvent::InitDone => "done".to_owned(),
+        ObjectEvent::Apply(node) => format!("apply {}", node.key),
+        ObjectEvent::Delete(node) => format!("delete {}", node.key),
     });
     lines.collect()
 }
@@ -134,13 +134,13 @@ fn follows_recorded_pod_lifecycle() {
     let mut states = Vec::new();
     while let Some(event) = list_watch.pop_event() {
         states.push(match event {
-            Event::Apply(pod) => match pod.value.state {
+            ObjectEvent::Apply(pod) => match pod.value.state {
                 PodState::Ready => "ready",
                 PodState::NotReady(_) => "not ready",
                 PodState::Terminating => "terminating",
                 PodState::Ended => "ended",
             },
-            Event::Delete(_) => "deleted",
+            ObjectEvent::Delete(_) => "deleted",
             _ => "listed",
         });
     }

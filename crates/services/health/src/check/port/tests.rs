@@ -9,7 +9,7 @@ use crate::{
 use catalog::Port;
 use discovery::{
     Instance,
-    binding::{Binding, HostAddress},
+    binding::{HostAddress, PublishedTcpPort},
 };
 
 /// A container at 172.17.0.2 with these published ports (host address, host port, container port,
@@ -23,12 +23,14 @@ fn container(ports: &[(&str, u16, u16, u16)], kind: Option<&str>, args: &str) ->
         access: catalog::PortAccess::Public,
         claim_state: catalog::ClaimState::Holding,
     });
-    let bindings = ports.iter().map(|(ip, port, container_port, _)| Binding {
-        container_port: *container_port,
-        host: HostAddress::parse(ip).unwrap(),
-        port: *port,
-        container_ips: vec!["172.17.0.2".parse().unwrap()],
-    });
+    let bindings = ports
+        .iter()
+        .map(|(ip, port, container_port, _)| PublishedTcpPort {
+            container_port: *container_port,
+            host: HostAddress::parse(ip).unwrap(),
+            port: *port,
+            container_ips: vec!["172.17.0.2".parse().unwrap()],
+        });
     let mut instance = instance("a", kind, Some(args).filter(|args| !args.is_empty()));
     instance.service.ports = Some(announced.collect());
     instance.bindings = bindings.collect();

@@ -54,7 +54,7 @@ fn reservation_does_not_hold_back_the_same_program_under_a_new_name() {
             agent.see(Status::Alive, ended(former.clone()));
             let web = web();
             let own = LocalClaimant {
-                program: is,
+                workload: is,
                 ..contender(&web, Passed)
             };
             assert_eq!(
@@ -81,7 +81,7 @@ fn waiting_rival_of_this_host_does_not_overtake_a_renamed_program() {
     agent.see(Status::Alive, ended(former));
     let web = web();
     let own = LocalClaimant {
-        program: Workload::Static,
+        workload: Workload::Static,
         ..contender(&web, Passed)
     };
     assert_eq!(agent.decide_for(own, &[]), Holding);
@@ -100,7 +100,7 @@ fn renamed_program_waits_for_the_reservation_of_a_third_service() {
     agent.see(Status::Alive, ended(former));
     let web = web();
     let own = LocalClaimant {
-        program: Workload::Static,
+        workload: Workload::Static,
         ..contender(&web, Passed)
     };
     assert_eq!(agent.decide_for(own, &[]), Waiting);

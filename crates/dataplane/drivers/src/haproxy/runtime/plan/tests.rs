@@ -211,7 +211,7 @@ fn shared_address_is_one_server_with_the_largest_weight() {
 fn unchanged_state_needs_no_command() {
     let wanted = backends(&[(80, PoolKind::Http, &[0, 5]), (90, PoolKind::Tcp, &[0, 5])]);
     let observed = expected_state(&ObservedState::default(), &wanted, Pool::all(2, 2));
-    assert_eq!(plan_commands(&observed, &wanted), Plan::default());
+    assert_eq!(plan_commands(&observed, &wanted), CommandPlan::default());
 }
 
 #[test]

@@ -32,7 +32,7 @@ use super::{
     endpoint_connection::H1Connection,
     head::{Framing, write_field},
     request::TE_TRAILERS_HEADERS,
-    response::{ParsedHead, parse_head},
+    response::{ParsedResponseHead, parse_head},
     socket::{Reader, Writer},
 };
 use crate::builtin::{
@@ -193,7 +193,7 @@ async fn send_body(
 }
 
 /// Converts an HTTP/1.1 response head for an HTTP/2 client. Hop-by-hop fields are removed later.
-fn to_http2(head: &ParsedHead<'_>) -> response::Parts {
+fn to_http2(head: &ParsedResponseHead<'_>) -> response::Parts {
     let mut parts = Response::new(()).into_parts().0;
     parts.status = StatusCode::from_u16(head.status).unwrap_or(StatusCode::BAD_GATEWAY);
     parts.version = if head.is_1_1 {
@@ -201,14 +201,14 @@ fn to_http2(head: &ParsedHead<'_>) -> response::Parts {
     } else {
         Version::HTTP_10
     };
-    for (field, kind) in head.fields.iter().zip(head.facts.kinds) {
+    for (field, kind) in head.fields.iter().zip(head.info.kinds) {
         if *kind == HeaderKind::ContentLength {
             continue;
         }
         append_header(&mut parts.headers, field);
     }
-    let is_framed = !head.facts.is_chunked && !matches!(head.status, 100..200 | 204);
-    if let Some(length) = head.facts.length.filter(|_| is_framed) {
+    let is_framed = !head.info.is_chunked && !matches!(head.status, 100..200 | 204);
+    if let Some(length) = head.info.length.filter(|_| is_framed) {
         parts.headers.insert(header::CONTENT_LENGTH, length.into());
     }
     parts

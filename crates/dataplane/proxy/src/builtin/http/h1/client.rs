@@ -28,8 +28,8 @@ use super::{
     endpoint::H1Endpoint,
     endpoint_connection::H1Connection,
     head::Framing,
-    request::Request,
-    response::{self, ClientReuse, Response, ResponseMessage},
+    request::RequestProperties,
+    response::{self, ClientReuse, ResponseMessage, ResponseProperties},
     socket::{self, Reader, Writer},
 };
 use crate::builtin::{
@@ -105,7 +105,7 @@ struct H1Client<'a> {
     port: &'a ServedPort,
     shared: &'a ProxyState,
     login: &'a mut Option<ConnectionAuth>,
-    head: Request,
+    head: RequestProperties,
     /// Unsent bytes of an informational (1xx) response.
     interim: Vec<u8>,
     /// What to do with the connection afterwards. Stays a reset until the response is complete.
@@ -127,14 +127,14 @@ struct RequestRemainder<'a> {
 
 /// Response that has arrived completely.
 struct CompleteResponse {
-    head: Response,
+    head: ResponseProperties,
     body_bytes: u64,
     at: Instant,
 }
 
 impl<'a> ClientSide for H1Client<'a> {
     type Request = H1Request<'a>;
-    type Head = Response;
+    type Head = ResponseProperties;
 
     async fn attempt_request(
         &mut self,
@@ -200,7 +200,7 @@ impl<'a> ClientSide for H1Client<'a> {
         bytes: &[u8],
         progress: &UploadProgress,
         out: &mut Vec<u8>,
-    ) -> ParseResult<Option<Response>> {
+    ) -> ParseResult<Option<ResponseProperties>> {
         // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= progress.sent_bytes() == 0;
         let reuse = if !progress.has_ended() {
@@ -278,7 +278,12 @@ impl H1Client<'_> {
         if head.status == 101 && !(self.head.asks_upgrade && progress.is_complete()) {
             return Err(ProxyError::unrequested_upgrade().into());
         }
-        for (name, value) in exchange.attempts.cookie_fields(attempt).iter().flatten() {
+        for (name, value) in exchange
+            .attempts
+            .sticky_cookie_headers(attempt)
+            .iter()
+            .flatten()
+        {
             response::add_field(endpoint.out, name, value);
         }
         let mut body = BodyRelay::new(BodySender::Endpoint, head.framing, head.encoding);
@@ -321,7 +326,7 @@ impl H1Client<'_> {
     async fn finish_upload(
         &self,
         upload: &mut Upload<'_>,
-        head: &mut Response,
+        head: &mut ResponseProperties,
         attempt: &Attempt<'_>,
     ) -> UploadEnd {
         // Without `100 Continue`, the client of a rejected request sends no body.

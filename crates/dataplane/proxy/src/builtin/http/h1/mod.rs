@@ -51,7 +51,7 @@ use self::{
     body::BodyRelay,
     buffer::{ReadBuffer, WriteBuffer},
     chunks::{BodyEncoding, BodySender},
-    request::Request,
+    request::RequestProperties,
     socket::{Reader, Writer},
 };
 use super::{
@@ -120,13 +120,13 @@ struct ClientConnection<'a> {
     timer: DeadlineTimer,
     login: Option<ConnectionAuth>,
     /// Whether the client may be waiting for the server to speak first.
-    may_wait: bool,
+    may_expect_server_banner: bool,
 }
 
 /// A request whose head has been parsed, and which has not been forwarded yet.
 #[derive(Debug)]
 struct PendingRequest {
-    request: Request,
+    request: RequestProperties,
     /// Bytes for the endpoint: the head and the received part of the body.
     out: WriteBuffer,
     /// Relay for the part of the body that has not been received yet.
@@ -138,7 +138,7 @@ struct PendingRequest {
 }
 
 /// Reason why no request was received.
-enum ReadError {
+enum RequestReadError {
     End(ConnectionEnd),
     Rejected(ProxyError),
 }
@@ -166,7 +166,7 @@ pub(super) async fn serve_connection(
         read_buffer: ReadBuffer::default(),
         timer: DeadlineTimer(Box::pin(deadline_timer::unarmed_sleep())),
         login: None,
-        may_wait: is_new,
+        may_expect_server_banner: is_new,
     };
     let mut since = Instant::now();
     let mut is_first = true;
@@ -190,10 +190,10 @@ pub(super) async fn serve_connection(
 impl ClientConnection<'_> {
     /// Ends a connection on which no valid request was received. Sends an error response first if
     /// the request was malformed or too slow.
-    async fn close_after_read_error(&mut self, read_error: ReadError) -> ConnectionNextStep {
+    async fn close_after_read_error(&mut self, read_error: RequestReadError) -> ConnectionNextStep {
         let error = match read_error {
-            ReadError::End(end) => return ConnectionNextStep::End(end),
-            ReadError::Rejected(error) => error,
+            RequestReadError::End(end) => return ConnectionNextStep::End(end),
+            RequestReadError::Rejected(error) => error,
         };
         if let ProxyError::Malformed(error) = &error {
             tracing::debug!(port = self.port.address.port(), client = %self.caller.address, %error,
@@ -230,25 +230,25 @@ impl ClientConnection<'_> {
         since: &mut Instant,
         is_first: bool,
         searched: &mut usize,
-    ) -> Poll<Result<PendingRequest, ReadError>> {
+    ) -> Poll<Result<PendingRequest, RequestReadError>> {
         let mut is_begun = false;
         loop {
             let bytes = self.read_buffer.bytes();
             if bytes.len() > *searched {
                 if is_first && bytes.starts_with(HTTP2_PREFACE_PREFIX) {
                     let end = ConnectionEnd::Http2(Bytes::copy_from_slice(bytes));
-                    return Poll::Ready(Err(ReadError::End(end)));
+                    return Poll::Ready(Err(RequestReadError::End(end)));
                 }
                 if is_first && non_http::is_non_http(bytes) {
                     let end = ConnectionEnd::NonHttp(Bytes::copy_from_slice(bytes));
-                    return Poll::Ready(Err(ReadError::End(end)));
+                    return Poll::Ready(Err(RequestReadError::End(end)));
                 }
                 match self.read_request(searched) {
                     Ok(Some(pending)) => return Poll::Ready(Ok(pending)),
                     Ok(None) => {}
                     Err(error) => {
                         let error = ProxyError::Malformed(error);
-                        return Poll::Ready(Err(ReadError::Rejected(error)));
+                        return Poll::Ready(Err(RequestReadError::Rejected(error)));
                     }
                 }
             }
@@ -260,15 +260,15 @@ impl ClientConnection<'_> {
                     continue;
                 }
                 Poll::Ready(Ok(_)) if self.read_buffer.is_empty() => {
-                    ReadError::End(ConnectionEnd::Closed)
+                    RequestReadError::End(ConnectionEnd::Closed)
                 }
-                Poll::Ready(_) => ReadError::End(ConnectionEnd::Reset),
+                Poll::Ready(_) => RequestReadError::End(ConnectionEnd::Reset),
                 // Shutdown does not wait for further requests.
                 Poll::Pending if self.shared.closing.is_cancelled() => {
-                    ReadError::End(ConnectionEnd::Closed)
+                    RequestReadError::End(ConnectionEnd::Closed)
                 }
                 Poll::Pending if is_first && self.poll_silence_timeout(cx, *since).is_ready() => {
-                    ReadError::End(ConnectionEnd::Silent)
+                    RequestReadError::End(ConnectionEnd::Silent)
                 }
                 Poll::Pending => {
                     // A request has its own timeout, regardless of the idle time before it.
@@ -291,7 +291,7 @@ impl ClientConnection<'_> {
                     let mut due = *since + interval;
                     while due < deadline && self.timer.poll(cx, Some(due)).is_ready() {
                         if self.shared.has_waiting_clients() {
-                            return Poll::Ready(Err(ReadError::End(ConnectionEnd::Closed)));
+                            return Poll::Ready(Err(RequestReadError::End(ConnectionEnd::Closed)));
                         }
                         due += interval;
                     }
@@ -299,9 +299,9 @@ impl ClientConnection<'_> {
                         return Poll::Pending;
                     }
                     if self.read_buffer.is_empty() {
-                        ReadError::End(ConnectionEnd::Closed)
+                        RequestReadError::End(ConnectionEnd::Closed)
                     } else {
-                        ReadError::Rejected(ProxyError::HeadTimeout)
+                        RequestReadError::Rejected(ProxyError::HeadTimeout)
                     }
                 }
             };
@@ -312,7 +312,7 @@ impl ClientConnection<'_> {
     /// Returns ready when a new client has been silent for so long that it may be waiting for the
     /// server to speak first.
     fn poll_silence_timeout(&mut self, cx: &mut Context<'_>, since: Instant) -> Poll<()> {
-        if !self.may_wait || !self.read_buffer.is_empty() {
+        if !self.may_expect_server_banner || !self.read_buffer.is_empty() {
             return Poll::Pending;
         }
         let silence_max = self.port.protocol.client_first_byte_wait();

@@ -21,7 +21,7 @@ pub(super) const TE_TRAILERS_HEADERS: &[u8] = b"te: trailers\r\nconnection: te\r
 
 /// Properties of a request that are needed until its response is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Request {
+pub(super) struct RequestProperties {
     pub(super) framing: Framing,
     pub(super) is_1_1: bool,
     pub(super) is_head: bool,
@@ -60,7 +60,7 @@ pub(super) fn parse_and_rewrite_head(
     server: SocketAddr,
     out: &mut Vec<u8>,
     mut note: impl FnMut(RequestLine<'_>),
-) -> ParseResult<Request> {
+) -> ParseResult<RequestProperties> {
     with_field_buffers(|room, kinds| {
         let mut head = httparse::Request::new(&mut []);
         let length = match head.parse_with_uninit_headers(bytes, room)? {
@@ -91,7 +91,7 @@ pub(super) fn parse_and_rewrite_head(
         let names_protocol = facts
             .upgrade
             .is_some_and(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"));
-        let mut request = Request {
+        let mut request = RequestProperties {
             framing,
             is_1_1,
             is_head: method == "HEAD",
@@ -154,7 +154,7 @@ fn write_head(
     target: &RequestTarget<'_>,
     fields: &[httparse::Header<'_>],
     facts: &HeadInfo<'_>,
-    request: &Request,
+    request: &RequestProperties,
     (client, server): (&[u8], SocketAddr),
     out: &mut Vec<u8>,
 ) {

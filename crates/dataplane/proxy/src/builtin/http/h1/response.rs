@@ -13,7 +13,7 @@ use super::{
     head::{
         Framing, HeadInfo, check_head_length, with_field_buffers, write_field, write_numeric_field,
     },
-    request::Request,
+    request::RequestProperties,
 };
 use crate::builtin::{
     http::{
@@ -24,7 +24,7 @@ use crate::builtin::{
 };
 
 /// Headers that tell a client that its connection stays open. The real timeout,
-/// [`crate::builtin::Limits::idle_timeout`], is a little longer than the announced one.
+/// [`crate::builtin::ProxyLimits::idle_timeout`], is a little longer than the announced one.
 const KEEP_ALIVE_HEADERS: &[u8] = b"connection: keep-alive\r\nkeep-alive: timeout=600\r\n";
 
 /// Maximum number of bytes of a header name that an error message quotes.
@@ -32,7 +32,7 @@ const QUOTED_HEADER_NAME_BYTES_MAX: usize = 64;
 
 /// Properties of a response that are needed while it is relayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Response {
+pub(super) struct ResponseProperties {
     pub(super) status: u16,
     /// Framing of the body as received. `encoding` is how it is sent to the client.
     pub(super) framing: Framing,
@@ -59,22 +59,22 @@ pub(super) enum ResponseMessage {
     /// Informational (1xx) response; the final one is still to come. Holds the bytes for the
     /// client, which are empty for an HTTP/1.0 client.
     Interim(Vec<u8>),
-    Response(Response),
+    Response(ResponseProperties),
 }
 
 /// Parsed head of an endpoint's HTTP/1.1 response.
-pub(super) struct ParsedHead<'a> {
+pub(super) struct ParsedResponseHead<'a> {
     pub(super) status: u16,
     reason: &'a str,
     pub(super) fields: &'a [httparse::Header<'a>],
-    pub(super) facts: &'a HeadInfo<'a>,
+    pub(super) info: &'a HeadInfo<'a>,
     pub(super) is_1_1: bool,
     pub(super) framing: Framing,
     /// The endpoint's keep-alive timeout; `None` if its connection cannot be reused.
     pub(super) keep_alive: Option<KeepAlive>,
 }
 
-impl ParsedHead<'_> {
+impl ParsedResponseHead<'_> {
     /// Returns whether the final response is still to come.
     pub(super) fn is_interim(&self) -> bool {
         self.status / 100 == 1 && self.status != 101
@@ -90,7 +90,7 @@ impl ParsedHead<'_> {
 pub(super) fn parse_head<T>(
     bytes: &[u8],
     is_head: bool,
-    mut take: impl FnMut(ParsedHead<'_>) -> T,
+    mut take: impl FnMut(ParsedResponseHead<'_>) -> T,
 ) -> ParseResult<T> {
     match parse_unfolded(bytes, is_head, &mut take) {
         // httparse reports a folded line as an invalid header name, so only then is unfolding
@@ -168,7 +168,7 @@ fn first_invalid_field_name(head: &[u8]) -> Option<String> {
 fn parse_unfolded<T>(
     bytes: &[u8],
     is_head: bool,
-    take: &mut impl FnMut(ParsedHead<'_>) -> T,
+    take: &mut impl FnMut(ParsedResponseHead<'_>) -> T,
 ) -> ParseResult<T> {
     with_field_buffers(|room, kinds| {
         let mut head = httparse::Response::new(&mut []);
@@ -203,11 +203,11 @@ fn parse_unfolded<T>(
             && (is_1_1 || facts.keep_alive)
             && framing != Framing::UntilEnd
             && is_sure;
-        let taken = take(ParsedHead {
+        let taken = take(ParsedResponseHead {
             status,
             reason: head.reason.unwrap_or_default(),
             fields: head.headers,
-            facts: &facts,
+            info: &facts,
             is_1_1,
             framing,
             keep_alive: keeps.then_some(KeepAlive(facts.keep_alive_secs)),
@@ -223,7 +223,7 @@ fn parse_unfolded<T>(
 /// When the head is invalid; `out` is unchanged then.
 pub(super) fn parse_and_rewrite_head(
     bytes: &[u8],
-    request: &Request,
+    request: &RequestProperties,
     reuse: ClientReuse,
     out: &mut Vec<u8>,
 ) -> ParseResult<ResponseMessage> {
@@ -257,7 +257,7 @@ pub(super) fn parse_and_rewrite_head(
             }
             ClientReuse::Never => false,
         };
-        let response = Response {
+        let response = ResponseProperties {
             status: head.status,
             framing: head.framing,
             encoding: form,
@@ -272,16 +272,21 @@ pub(super) fn parse_and_rewrite_head(
     })
 }
 
-fn write_head(head: &ParsedHead<'_>, request: &Request, response: &Response, out: &mut Vec<u8>) {
+fn write_head(
+    head: &ParsedResponseHead<'_>,
+    request: &RequestProperties,
+    response: &ResponseProperties,
+    out: &mut Vec<u8>,
+) {
     write_status_line(out, request.is_1_1, head.status, head.reason);
     write_fields(head, out);
-    if !head.facts.has_date {
+    if !head.info.has_date {
         write_field(out, "date", &date::current_http_date());
     }
     // Forward Upgrade: it names the accepted protocol (101) or the required ones (426).
     if matches!(head.status, 101 | 426) {
         out.extend_from_slice(b"connection: upgrade\r\n");
-        for (field, kind) in head.fields.iter().zip(head.facts.kinds) {
+        for (field, kind) in head.fields.iter().zip(head.info.kinds) {
             if *kind == HeaderKind::Upgrade {
                 write_field(out, field.name, field.value);
             }
@@ -290,7 +295,7 @@ fn write_head(head: &ParsedHead<'_>, request: &Request, response: &Response, out
     if head.status != 101 {
         write_connection_headers(out, response.keeps_client);
     }
-    match (response.framing, head.facts.length) {
+    match (response.framing, head.info.length) {
         (Framing::Chunked | Framing::UntilEnd, _) => {
             if response.encoding != BodyEncoding::Plain {
                 out.extend_from_slice(b"transfer-encoding: chunked\r\n");
@@ -316,7 +321,7 @@ pub(super) fn add_field(head: &mut Vec<u8>, name: &str, value: &str) {
 }
 
 /// Encodes an informational response for the client, such as 103 Early Hints.
-fn encode_interim(head: &ParsedHead<'_>) -> Vec<u8> {
+fn encode_interim(head: &ParsedResponseHead<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     write_status_line(&mut out, true, head.status, head.reason);
     write_fields(head, &mut out);
@@ -325,8 +330,12 @@ fn encode_interim(head: &ParsedHead<'_>) -> Vec<u8> {
 }
 
 /// Writes the fields to forward, and adds a Via entry.
-fn write_fields(head: &ParsedHead<'_>, out: &mut Vec<u8>) {
-    let ParsedHead { fields, facts, .. } = head;
+fn write_fields(head: &ParsedResponseHead<'_>, out: &mut Vec<u8>) {
+    let ParsedResponseHead {
+        fields,
+        info: facts,
+        ..
+    } = head;
     for (at, field) in fields.iter().enumerate() {
         if facts.is_forwarded(fields, at) {
             write_field(out, field.name, field.value);

@@ -8,7 +8,7 @@ use hyper::http::request::Parts;
 
 use super::{
     super::head_error::ParseResult,
-    request::{self, Request},
+    request::{self, RequestProperties},
 };
 use crate::builtin::http::h2_header_rewrite::RequestRejection;
 
@@ -32,14 +32,14 @@ pub(in super::super) fn relayed(head: &Parts) -> Result<(String, Vec<String>), R
 }
 
 /// Parses a request of the client 10.1.2.3, and returns the head for the endpoint, too.
-fn read(bytes: &[u8]) -> (ParseResult<Request>, Vec<u8>) {
+fn read(bytes: &[u8]) -> (ParseResult<RequestProperties>, Vec<u8>) {
     let (server, mut out) = ("192.168.168.168:10000".parse().unwrap(), Vec::new());
     let outcome = request::parse_and_rewrite_head(bytes, b"10.1.2.3", server, &mut out, |_| ());
     (outcome, out)
 }
 
 /// A valid request with these fields after `Host`, and the head for the endpoint.
-fn request(line: &str, fields: &str) -> (Request, String) {
+fn request(line: &str, fields: &str) -> (RequestProperties, String) {
     let (outcome, out) = read(format!("{line}\r\nHost: w\r\n{fields}\r\n").as_bytes());
     (outcome.unwrap().unwrap().1, String::from_utf8(out).unwrap())
 }

@@ -61,7 +61,7 @@ pub(super) struct ClientConnection {
     pub(super) caller: Caller,
     /// Client address that endpoints receive in X-Forwarded-For.
     pub(super) forwarded_for: HeaderValue,
-    pub(super) links: Arc<ConnectionOwner>,
+    pub(super) connection_owner: Arc<ConnectionOwner>,
     /// Number of uploads that continue after their response.
     pub(super) late_uploads: AtomicU64,
 }
@@ -153,7 +153,7 @@ impl ClientSide for H2Client<'_> {
     ) -> Result<(), AttemptError> {
         let upstream = attempt.upstream();
         let opening = endpoint_connection::get_or_open_connection(
-            &self.connection.links,
+            &self.connection.connection_owner,
             upstream,
             attempt.dial(),
         );
@@ -237,7 +237,12 @@ impl H2Client<'_> {
     ) -> bool {
         let status = head.status.as_u16();
         exchange.record_head(attempt, status);
-        for (name, value) in exchange.attempts.cookie_fields(attempt).iter().flatten() {
+        for (name, value) in exchange
+            .attempts
+            .sticky_cookie_headers(attempt)
+            .iter()
+            .flatten()
+        {
             if let Ok(value) = HeaderValue::from_str(value) {
                 head.headers.append(*name, value);
             }
@@ -329,7 +334,11 @@ impl H2Client<'_> {
     /// [`AttemptError::Delayed`] if the request had to wait, so that the endpoint is selected
     /// again; the permit is kept. `ClientGone` if the client has cancelled the request.
     async fn acquire_h1_permit(&mut self, shared: &ProxyState) -> Result<(), AttemptError> {
-        let mut acquiring = pin!(self.connection.links.acquire_h1_permit(&shared.capacity));
+        let mut acquiring = pin!(
+            self.connection
+                .connection_owner
+                .acquire_h1_permit(&shared.capacity)
+        );
         self.permit = acquiring.as_mut().now_or_never();
         if self.permit.is_some() {
             return Ok(());

@@ -127,7 +127,7 @@ pub(super) async fn serve(
         forwarded_for: h2_header_rewrite::address_value(
             shared.client_address(caller.address.ip(), port),
         ),
-        links: Arc::new(ConnectionOwner::default()),
+        connection_owner: Arc::new(ConnectionOwner::default()),
         late_uploads: AtomicU64::new(0),
     });
     let mut streams = JoinSet::new();

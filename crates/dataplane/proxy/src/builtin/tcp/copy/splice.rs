@@ -46,7 +46,7 @@ struct Pipe {
 ///
 /// # Errors
 /// When one side fails.
-pub(super) async fn transfer(
+pub(super) async fn splice_while_ready(
     from: &TcpStream,
     to: &TcpStream,
     left: &mut u64,
@@ -170,7 +170,9 @@ mod tests {
         };
         let mut left = u64::MAX;
         while from.peek(&mut [0]).await.unwrap() > 0 {
-            transfer(&from, &to, &mut left, moved).await.unwrap();
+            splice_while_ready(&from, &to, &mut left, moved)
+                .await
+                .unwrap();
         }
         sending.await.unwrap();
         drop(to);
@@ -188,7 +190,7 @@ mod tests {
         to.readable().await.unwrap();
         sender.write_all(&[1; 1000]).await.unwrap();
         from.readable().await.unwrap();
-        let carried = transfer(&from, &to, &mut 1000, |_| ()).await;
+        let carried = splice_while_ready(&from, &to, &mut 1000, |_| ()).await;
         assert!(matches!(carried, Err(CopyError::To(_))), "{carried:?}");
     }
 }

@@ -77,14 +77,14 @@ async fn handover_asks_clients_to_reconnect() {
     let successor_ready = CancellationToken::new();
     successor_ready.cancel();
     let handover = ListenerHandover {
-        inherited: Listeners::default(),
+        inherited: ListeningSockets::default(),
         successor_tx,
         successor_ready,
         outdated: CancellationToken::new(),
         home_moved: CancellationToken::new(),
         stop: CancellationToken::new(),
     };
-    let rig = Rig::at(free_address(), &Options::default(), Some(handover));
+    let rig = Rig::at(free_address(), &BuiltinOptions::default(), Some(handover));
     let mut rig = rig.open(ProxyMode::Http, &[named("one").await]).await;
     let mut plain = rig.connect().await;
     get(&mut plain, "one").await;

@@ -61,7 +61,7 @@ async fn report(
 }
 
 /// Starts a proxy with an endpoint that allows `streams` concurrent streams per connection.
-pub(super) async fn proxy(limits: Limits, streams: u32) -> (Rig, Calls) {
+pub(super) async fn proxy(limits: ProxyLimits, streams: u32) -> (Rig, Calls) {
     let ((calls_tx, calls_rx), count) = (mpsc::channel(256), AtomicUsize::new(0));
     let endpoint = serve(move |stream| {
         report(
@@ -293,7 +293,7 @@ async fn late_data_of_cancelled_streams_does_not_end_the_connection() {
 
 #[tokio::test]
 async fn stream_with_a_message_a_minute_stays_open_for_hours() {
-    let (rig, mut calls) = proxy(Limits::default(), 100).await;
+    let (rig, mut calls) = proxy(ProxyLimits::default(), 100).await;
     let mut sender = client(&rig).await;
     let (response, mut to_endpoint) = start(&mut sender, grpc(), false);
     let mut call = calls.next().await;

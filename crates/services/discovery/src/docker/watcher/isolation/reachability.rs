@@ -21,7 +21,7 @@ use net::{
     interfaces::{interfaces, source_towards},
     namespace,
 };
-use sys::process::descriptors::is_exhaustion;
+use sys::process::descriptors::is_resource_exhaustion;
 
 /// Maximum number of a container's ports that are tested.
 const TESTED_PORTS_MAX: usize = 16;
@@ -285,7 +285,8 @@ async fn test_port(
         }
         // Running out of sockets or ports on this host must not withdraw the container's port.
         Ok(Err(error))
-            if is_exhaustion(&error) || error.kind() == io::ErrorKind::AddrNotAvailable =>
+            if is_resource_exhaustion(&error)
+                || error.kind() == io::ErrorKind::AddrNotAvailable =>
         {
             ConnectOutcome::Refused
         }

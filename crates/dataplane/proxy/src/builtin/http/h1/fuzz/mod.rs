@@ -22,7 +22,7 @@ use super::{
     chunks::{BodyEncoding, BodySender},
     endpoint_connection::H1Connection,
     head::Framing,
-    request::{self, Request},
+    request::{self, RequestProperties},
     response::{self, ClientReuse, ResponseMessage},
     socket::{self, Reader},
 };
@@ -99,7 +99,7 @@ async fn forward(input: &FuzzInput, pieces: Vec<&[u8]>) -> Vec<ForwardedMessage>
     relay.forwarded
 }
 
-fn read_request(bytes: &[u8], out: &mut Vec<u8>) -> ParseResult<Request> {
+fn read_request(bytes: &[u8], out: &mut Vec<u8>) -> ParseResult<RequestProperties> {
     request::parse_and_rewrite_head(bytes, b"10.1.2.3", ADDRESS, out, |_| ())
 }
 
@@ -141,7 +141,7 @@ impl<'a> Relay<'a> {
 
     /// Forwards a response and the informational ones before it. Returns `None` if the connection
     /// is not to be reused.
-    async fn response(&mut self, request: &Request) -> Option<KeepAlive> {
+    async fn response(&mut self, request: &RequestProperties) -> Option<KeepAlive> {
         for _ in 0..MESSAGES_MAX {
             let mut out = Vec::new();
             let read = |bytes: &[u8]| {

@@ -4,18 +4,18 @@ use super::{
     super::{
         chunks::BodyEncoding,
         head::Framing,
-        request::Request,
-        response::{self, ClientReuse, Response, ResponseMessage},
+        request::RequestProperties,
+        response::{self, ClientReuse, ResponseMessage, ResponseProperties},
     },
     request,
 };
 
-fn get() -> Request {
+fn get() -> RequestProperties {
     request("GET / HTTP/1.1", "").0
 }
 
 /// A valid final response, and the head for the client.
-fn response(text: &str, request: &Request) -> (Response, String) {
+fn response(text: &str, request: &RequestProperties) -> (ResponseProperties, String) {
     let mut out = Vec::new();
     match response::parse_and_rewrite_head(
         text.as_bytes(),
@@ -32,7 +32,7 @@ fn response(text: &str, request: &Request) -> (Response, String) {
 
 /// Returns the kind of a response that is not forwarded as the final one, or else the framing of
 /// its body.
-fn verdict(text: &str, request: &Request) -> String {
+fn verdict(text: &str, request: &RequestProperties) -> String {
     let mut out = b"request".to_vec();
     let outcome =
         response::parse_and_rewrite_head(text.as_bytes(), request, ClientReuse::Possible, &mut out);
