@@ -40,8 +40,8 @@ impl JoinState {
             (Some(NotMemberError::Expelled), _) => Self::Expelled,
             (Some(NotMemberError::NotAdmitted), _) => Self::Refused,
             (None, PeerState::Present) => Self::Joined,
-            // The last host of a cluster stays ready if another machine takes the address of its
-            // seed.
+            // A host that once had peers is alone, not refused, even if a seed refuses it: another
+            // machine may have taken that seed's address.
             (None, PeerState::Lost) => Self::Alone,
             (None, PeerState::Never) if seeds.iter().any(|seed| seed.refuses) => Self::Refused,
             (None, PeerState::Never) if seeds.iter().any(|seed| !seed.joined) => Self::Alone,

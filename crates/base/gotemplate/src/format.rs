@@ -66,9 +66,9 @@ impl FormatSpec {
             Value::Object(object) => self.write_string(&object.print(), value, self.verb, output),
             Value::Time(time) => self.write_string(&time.to_string(), value, self.verb, output),
             Value::Duration(duration) => {
-                self.write_named_int(&duration.to_string(), duration.nanoseconds(), value, output);
+                self.write_enum_value(&duration.to_string(), duration.nanoseconds(), value, output);
             }
-            Value::Named(named) => self.write_named_int(named.name, named.number, value, output),
+            Value::Named(named) => self.write_enum_value(named.name, named.number, value, output),
         }
     }
 
@@ -87,7 +87,7 @@ impl FormatSpec {
     }
 
     /// Formats a named integer: as its name for text verbs, otherwise as its number.
-    fn write_named_int(&self, name: &str, number: i64, value: &Value, output: &mut BoundedOutput) {
+    fn write_enum_value(&self, name: &str, number: i64, value: &Value, output: &mut BoundedOutput) {
         if matches!(self.verb, 'v' | 's' | 'x' | 'X' | 'q') {
             self.write_string(name, value, self.verb, output);
         } else {

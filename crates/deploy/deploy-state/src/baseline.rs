@@ -22,7 +22,7 @@ const RUN_TIME_MARGIN: Duration = Duration::from_secs(2);
 const SERVING_TIME_MIN: Duration = Duration::from_secs(5);
 /// A run is unusually short only if the earlier run was this many times longer. The margin is wide
 /// because batch durations vary.
-const SHORTER_RUN_FACTOR: u32 = 4;
+const SHORT_UPTIME_WARNING_RATIO: u32 = 4;
 
 /// How a service ran on a host before a deploy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -60,7 +60,7 @@ impl Baseline {
         // while.
         let ran_for = run.duration.unwrap_or(BOOT_TIME_MAX);
         let barely_served = has_port && ran_for < SERVING_TIME_MIN;
-        let is_usual = ran_for * SHORTER_RUN_FACTOR >= self.run_time();
+        let is_usual = ran_for * SHORT_UPTIME_WARNING_RATIO >= self.run_time();
         match self.behaviour {
             Behaviour::Steady if has_port && self.is_replaced => ExitVerdict::Crash,
             _ if ran_for > BOOT_TIME_MAX => ExitVerdict::Expected,

@@ -82,7 +82,7 @@ impl LegacyRules {
         let table = table_name(self.gossip_port);
         let drained = leaving.run_until_cancelled(async {
             ready.cancelled().await;
-            stop_translating(&table).map_err(io::Error::other)?;
+            disable_nat_in_table(&table).map_err(io::Error::other)?;
             self.wait_for_connections(&views_rx).await
         });
         let drained = drained.await.unwrap_or(Ok(()));
@@ -123,7 +123,7 @@ impl LegacyRules {
     }
 }
 
-fn stop_translating(table: &str) -> Result<(), NftError> {
+fn disable_nat_in_table(table: &str) -> Result<(), NftError> {
     let mut nft = NftConnection::open()?;
     let mut batch = nft.new_batch();
     batch.add(kind::NFT_MSG_DELRULE, 0, |rules| {

@@ -130,7 +130,7 @@ pub fn check_service_names(
 
 /// Compares the hosts' Compose and env files. A file that only some hosts have would give one
 /// service different settings. Contents may differ on purpose.
-pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
+pub fn check_hosts_have_same_files(hosts: &[Host]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, host) in hosts.iter().enumerate() {
         let mut of_others = hosts.iter().flat_map(|other| {

@@ -93,7 +93,7 @@ pub(super) fn run_all(
     let (facts, problems) = (&hosts.facts, &mut hosts.problems);
     let wrong_names = placement::check_service_names(facts, settings, options);
     problems.extend_from_slice(&wrong_names);
-    problems.extend(placement::compare_files(facts));
+    problems.extend(placement::check_hosts_have_same_files(facts));
     problems.extend(files::incomplete_submodules(facts, checkout, &manifest)?);
     problems.extend(versions.mismatch.clone());
     problems.extend(variables::check(

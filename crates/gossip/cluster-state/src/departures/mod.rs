@@ -273,9 +273,10 @@ impl Departures {
         }
     }
 
-    /// Marks members that the previous agent knew as dead if they do not reappear. Skipped if a
-    /// peer has been running longer, as that peer knows better. This covers a power failure of all
-    /// hosts, after which no agent has seen the death of a host that stays off.
+    /// Marks a member as dead if this host knew it before the agent restarted, and it has not
+    /// reappeared. Skipped if a peer has been running longer, as that peer knows better. This
+    /// covers a power failure of all hosts, after which no agent has seen the death of a host that
+    /// stays off.
     async fn mark_missing_members_dead(&self) {
         let started = now().wall;
         sleep(REAPPEAR_TIMEOUT).await;

@@ -174,7 +174,7 @@ pub struct ClusterMachine {
     /// Last logged clock correction, in seconds.
     logged_correction: i64,
     clock_problem: Reporter,
-    /// Total duration of pauses since an exchange last found no difference.
+    /// Total time that this process was suspended since an exchange last found no difference.
     paused_total: Duration,
     counters: Arc<ClusterCounters>,
     log_limit: LogLimiter,

@@ -34,9 +34,9 @@
 //!
 //! An agent that joins by address does not know whether the peer is an agent or a Go Sidecar. It
 //! sends a *hello*: a JSON state in Go Sidecar's format with only its own records, plus a root in a
-//! field that Go Sidecar ignores. [`reply`] responds to that root with `same` or `digest`. However,
-//! the agent's gossip delegate does not pass JSON to [`reply`]: it responds with the whole catalog,
-//! and the joining agent then compares digests in an extra exchange.
+//! field that Go Sidecar ignores. A running agent responds to a hello with its whole catalog, and
+//! the joining agent then compares digests in an extra exchange. Only the simulator passes a hello
+//! to [`reply`], which responds with `same` or `digest`.
 //!
 //! In a cluster of more than 64 members, a joining agent that gets a digest with many differences
 //! requests the records from a random member, not from its seed. If one message brings more than 64
@@ -76,7 +76,7 @@ const KIND_QUERY_RESPONSE: u8 = b'!';
 pub const NORMAL_DIFFERING_BUCKETS_MAX: usize = 8;
 
 /// Start of the JSON field in a hello that holds the Base64-encoded root message.
-const HELLO_ROOT_FIELD: &str = ",\"Exchange\":\"";
+const CATALOG_HASH_JSON_PREFIX: &str = ",\"Exchange\":\"";
 
 /// Maximum number of hosts in a per-host digest message, so that it takes half the maximum size of
 /// a stream message.
@@ -485,7 +485,7 @@ pub fn hello_message(ours: &Snapshot, clock: Timestamp) -> Bytes {
     }
     let mut state = json::encode_push_pull_state(&own);
     if state.pop() == Some('}') {
-        state.push_str(HELLO_ROOT_FIELD);
+        state.push_str(CATALOG_HASH_JSON_PREFIX);
         BASE64.encode_append(&opening_message(ours, clock, None), &mut state);
         state.push('"');
     }
@@ -499,7 +499,7 @@ fn root_from_hello(state: &[u8]) -> Option<Bytes> {
     let length = state.iter().rev().position(|byte| *byte == b'"')?;
     let (before, root) = state.split_at(state.len() - length);
     let root = before
-        .ends_with(HELLO_ROOT_FIELD.as_bytes())
+        .ends_with(CATALOG_HASH_JSON_PREFIX.as_bytes())
         .then_some(root)?;
     Some(BASE64.decode(root).ok()?.into())
 }

@@ -496,8 +496,8 @@ impl KeyStore {
         let mut expelled = roster.expelled_fingerprints();
         expelled.remove(&self.own.fingerprint);
         let marks = expelled.into_iter().map(member_meta::host_key_field);
-        // If gossip is too busy to take the ban, it still declares the host dead once its key is
-        // retired.
+        // A busy gossip task may drop this request. An expelled host is then still declared dead
+        // once the cluster has dropped the old gossip key.
         gossip.ban(marks.map(Into::into).collect());
     }
 }

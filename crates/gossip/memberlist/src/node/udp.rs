@@ -33,14 +33,14 @@ pub struct TcpOnlyMember {
 
 /// State of the UDP path to a member that has answered only by TCP.
 #[derive(Debug)]
-struct UdpPath {
+struct UdpReachability {
     addr: SocketAddr,
     rounds: u32,
     is_heard: bool,
     exchanged: Option<Instant>,
 }
 
-impl UdpPath {
+impl UdpReachability {
     fn is_blocked(&self) -> bool {
         self.rounds >= TCP_ONLY_ROUNDS_THRESHOLD
     }
@@ -49,7 +49,7 @@ impl UdpPath {
 /// UDP paths that may be blocked, by member name.
 #[derive(Debug, Default)]
 pub(super) struct UdpPaths {
-    paths: BTreeMap<String, UdpPath>,
+    paths: BTreeMap<String, UdpReachability>,
     version: u64,
     /// Names of the members that missed a direct ping although they are up.
     unanswered: BTreeSet<String>,
@@ -111,7 +111,7 @@ impl Node {
         self.udp_paths
             .paths
             .get(name)
-            .is_some_and(UdpPath::is_blocked)
+            .is_some_and(UdpReachability::is_blocked)
     }
 
     /// Handles a probe round in which only the TCP ping succeeded. Exchanges states, as gossip may
@@ -122,8 +122,8 @@ impl Node {
             return;
         }
         // If UDP is closed for one member, it is most likely closed for all.
-        let others = udp.paths.values().any(UdpPath::is_blocked);
-        let path = udp.paths.entry(name.clone()).or_insert(UdpPath {
+        let others = udp.paths.values().any(UdpReachability::is_blocked);
+        let path = udp.paths.entry(name.clone()).or_insert(UdpReachability {
             addr,
             rounds: if others {
                 TCP_ONLY_ROUNDS_THRESHOLD - 1

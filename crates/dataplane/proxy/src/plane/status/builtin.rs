@@ -59,7 +59,7 @@ pub struct PlaneStatus {
 pub struct StandInsStatus {
     /// Services with a connected stand-in.
     pub services: Vec<StandInStatus>,
-    /// Reason why stand-ins cannot connect, if the cluster has a project.
+    /// Reason why stand-ins cannot connect. It is reported only while the cluster has a Compose project.
     pub failure: Option<String>,
 }
 

@@ -198,7 +198,7 @@ fn placements() -> String {
         ),
         section(
             "Files: only one host has .env",
-            placement::compare_files(&hosts),
+            placement::check_hosts_have_same_files(&hosts),
         ),
     ]
     .concat()
