@@ -97,7 +97,7 @@ impl ProjectSource {
     pub async fn find(invocation: &Invocation) -> Result<Self, Error> {
         // In a directory uploaded by `sidecar up`, omitted flags default to the values from
         // sidecar.yaml.
-        let here = ProjectDirectory::find_enclosing(Path::new("."))?;
+        let here = ProjectDirectory::find_enclosing(Path::new("."), None)?;
         if let Some(here) = &here {
             invocation
                 .answers
@@ -105,38 +105,43 @@ impl ProjectSource {
                 .add_stored(&here.record.compose_answers);
         }
         let flagged_name = invocation.project_name.as_deref();
-        let is_meant = |sent: &Manifest| {
+        let is_selected = |sent: &Manifest| {
             invocation.files.is_empty() && flagged_name.is_none_or(|name| name == sent.project)
         };
-        let of_up = here
-            .map(|here| here.record.manifest)
-            .filter(is_meant)
-            .unwrap_or_default();
-        let or_of_up = |flagged: &[PathBuf], recorded: &[String]| {
+        let nothing_uploaded = Manifest::default();
+        let uploaded = here
+            .as_ref()
+            .map(|here| &here.record.manifest)
+            .filter(|manifest| is_selected(manifest))
+            .unwrap_or(&nothing_uploaded);
+        let or_uploaded = |flagged: &[PathBuf], recorded: &[String]| {
             if flagged.is_empty() {
                 recorded.iter().map(PathBuf::from).collect()
             } else {
                 flagged.to_vec()
             }
         };
-        let name = flagged_name.or_else(|| Some(&*of_up.project).filter(|name| !name.is_empty()));
-        let mut environment = of_up.environment.clone();
+        let name =
+            flagged_name.or_else(|| Some(&*uploaded.project).filter(|name| !name.is_empty()));
+        let mut environment = uploaded.environment.clone();
         // For a user on the host, shell variables override the stored ones. The variables of the
         // SSH session of `sidecar up` do not.
         if invocation.stage().is_none() {
             environment.0.retain(|name, _| env::var_os(name).is_none());
         }
-        let env_files = or_of_up(&invocation.env_files, &of_up.env_files);
+        let env_files = or_uploaded(&invocation.env_files, &uploaded.env_files);
         let mut compose =
             Compose::find(name, &env_files, &environment, invocation.answers.clone()).await?;
-        compose.inputs = invocation.stage().map(|_| config_fingerprints(&of_up));
+        compose.inputs = invocation.stage().map(|_| config_fingerprints(uploaded));
         let variables = compose
             .query_variables(Path::new("."), &Variables::FILE_SELECTOR_VARIABLES)
             .await;
-        let files = ComposeFiles::find(&or_of_up(&invocation.files, &of_up.files), &variables)?;
+        let files =
+            ComposeFiles::find(&or_uploaded(&invocation.files, &uploaded.files), &variables)?;
         let mut project = compose.read_project(&files.user_files).await?;
         let target = files.find_override_file(&project.name)?;
-        let sent = ProjectDirectory::find_enclosing(&files.absolute_directory())?;
+        let stored_variables = Vec::from_iter(uploaded.environment.0.keys().cloned());
+        let sent = ProjectDirectory::find_enclosing(&files.absolute_directory(), here)?;
         let sent = sent.filter(|sent| sent.record.manifest.project == project.name);
         project.has_explicit_name = match &sent {
             Some(sent) => sent.record.manifest.has_explicit_name,
@@ -144,16 +149,21 @@ impl ProjectSource {
                 flagged_name.is_some() || variables.sets_project_name() || files.sets_project_name()
             }
         };
-        let of_variable = |section: &serde_json::Value| {
+        let source_variables = |section: &serde_json::Value| {
             let entries = section.as_object().into_iter().flatten();
             Vec::from_iter(
                 entries.filter_map(|(_, entry)| Some(entry["environment"].as_str()?.to_owned())),
             )
         };
-        let mut confidential = of_variable(&project.secrets);
-        confidential.extend(of_up.environment.0.keys().cloned());
-        let of_configs = of_variable(&project.configs);
-        let wanted = Vec::from_iter(confidential.iter().chain(&of_configs).map(String::as_str));
+        let mut confidential = source_variables(&project.secrets);
+        confidential.extend(stored_variables);
+        let config_variables = source_variables(&project.configs);
+        let wanted = Vec::from_iter(
+            confidential
+                .iter()
+                .chain(&config_variables)
+                .map(String::as_str),
+        );
         // Compose also reads the `.env` beside the first file.
         let directory = match &sent {
             Some(sent) if files.absolute_directory() != sent.root => files.absolute_directory(),

@@ -185,11 +185,19 @@ impl ProjectDirectory {
     }
 
     /// Opens the nearest directory at or above `path` that `sidecar up` uploaded a project to.
-    pub fn find_enclosing(path: &Path) -> io::Result<Option<Self>> {
-        let root = path
-            .ancestors()
-            .find(|root| root.join(STATE_DIRECTORY).is_dir());
-        root.map(Self::open).transpose()
+    /// If that is the directory of `already_open`, its record is reused instead of parsed again.
+    pub fn find_enclosing(path: &Path, already_open: Option<Self>) -> io::Result<Option<Self>> {
+        let mut ancestors = path.ancestors();
+        let Some(root) = ancestors.find(|root| root.join(STATE_DIRECTORY).is_dir()) else {
+            return Ok(None);
+        };
+        match already_open {
+            Some(open) if open.root.canonicalize()? == root.canonicalize()? => Ok(Some(Self {
+                root: root.to_owned(),
+                record: open.record,
+            })),
+            _ => Self::open(root).map(Some),
+        }
     }
 
     pub(super) fn last_saved(&self) -> Option<SystemTime> {
