@@ -6,7 +6,7 @@ use compose::output::{self, StepStatus};
 use problem::{Error, Problem, Severity};
 use serde::de::DeserializeOwned;
 
-use super::interruption::Interruption;
+use super::{interruption::Interruption, shared_problems};
 use crate::{
     messages::{Request, SessionOptions},
     plan::{Host, membership},
@@ -20,7 +20,7 @@ pub const NOTHING_CHANGED_MESSAGE: &str = "nothing was changed";
 #[derive(Debug, Clone, Copy)]
 pub struct Reporter {
     pub line: LinePrinter,
-    pub problems: fn(&[Problem]),
+    pub problem: fn(Problem),
     /// Whether a line about a running step replaces the last one, as on a terminal.
     pub is_live: bool,
 }
@@ -236,37 +236,18 @@ impl Hosts {
             problem.severity == Severity::Failed || !self.printed.contains(problem)
         });
         self.printed.extend_from_slice(&problems);
-        (self.reporter.problems)(&self.with_common_wording(&problems));
+        self.print_problems(problems);
         if has_errors {
             return Err(Error::msg(text));
         }
         Ok(())
     }
 
-    /// Makes the paths relative in problems that differ only in their hosts' project directories,
-    /// so that the reporter prints them as one.
-    fn with_common_wording(&self, problems: &[Problem]) -> Vec<Problem> {
-        let relative = |problem: &Problem| {
-            let mut problem = problem.clone();
-            if let Some(directory) = self.directories.get(&problem.part) {
-                for text in [&mut problem.what, &mut problem.cause] {
-                    *text = text.replace(&format!(" {directory}/"), " ./");
-                }
-            }
-            problem
-        };
-        let choose = |problem: &Problem| {
-            let text = relative(problem).to_string();
-            let mut others = problems
-                .iter()
-                .filter(|other| other.to_string() != problem.to_string());
-            if others.any(|other| relative(other).to_string() == text) {
-                relative(problem)
-            } else {
-                problem.clone()
-            }
-        };
-        problems.iter().map(choose).collect()
+    /// Prints problems, warnings first. A problem that several hosts share is printed once.
+    pub(super) fn print_problems(&self, problems: Vec<Problem>) {
+        for problem in shared_problems::merge(problems, &self.directories) {
+            (self.reporter.problem)(problem);
+        }
     }
 }
 

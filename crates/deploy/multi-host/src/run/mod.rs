@@ -21,6 +21,7 @@ pub mod logs;
 mod meter;
 mod moves;
 mod preflight;
+mod shared_problems;
 #[cfg(test)]
 mod tests;
 pub mod up;

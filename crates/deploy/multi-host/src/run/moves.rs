@@ -181,7 +181,7 @@ pub(super) fn roll_back(
         if let Err(error) =
             session.call::<()>(&Request::Release(options.stage_request(stage.clone())))
         {
-            (hosts.reporter.problems)(&[*error.problem]);
+            (hosts.reporter.problem)(*error.problem);
             still_down.extend(stage.subjects);
         }
     }

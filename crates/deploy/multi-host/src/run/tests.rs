@@ -75,9 +75,7 @@ impl Scenario {
         let reporter = Reporter {
             is_live: false,
             line: |_, _| {},
-            problems: |all| {
-                NAMED.with_borrow_mut(|named| named.extend(all.iter().map(|one| &*one.part)));
-            },
+            problem: |problem| NAMED.with_borrow_mut(|named| named.push_str(&problem.part)),
         };
         NAMED.take();
         let hosts = Hosts::open(&self.checkout, &[], reporter, |_| fake::connect(&world));

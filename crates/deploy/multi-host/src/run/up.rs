@@ -207,7 +207,7 @@ fn run_steps(
         };
         // The command returns one error, and prints the others.
         if let Some(earlier) = deferred.take() {
-            (hosts.reporter.problems)(&[*earlier.problem]);
+            (hosts.reporter.problem)(*earlier.problem);
         }
         if failed.is_some()
             && error.exit == Exit::Unhealthy
@@ -236,11 +236,11 @@ fn record_success(hosts: &mut Hosts, versions: &VersionComparison, options: &UpO
         .filter(|host| hosts.facts[*host].description.revision >= ProtocolRevision::V0_8);
     let requests = Vec::from_iter(recent.map(|host| (host, request())));
     if let Err(error) = request_in_parallel(hosts, &requests) {
-        (hosts.reporter.problems)(&[Problem::warning(
+        let warning = Problem::warning(
             "variables",
             "cannot record this deploy for a later rollback",
-        )
-        .because(error)]);
+        );
+        (hosts.reporter.problem)(warning.because(error));
     }
 }
 
@@ -300,6 +300,7 @@ pub(super) fn request_in_parallel(
         .iter()
         .filter_map(|(host, _)| hosts.sessions[*host].read_response::<()>().err());
     let first = errors.next();
-    (hosts.reporter.problems)(&errors.map(|error| *error.problem).collect::<Vec<_>>());
+    let others = errors.map(|error| *error.problem).collect();
+    hosts.print_problems(others);
     first.map_or(Ok(()), |error| Err(with_host(error)))
 }

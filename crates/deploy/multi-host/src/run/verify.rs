@@ -81,7 +81,7 @@ pub fn explain_failure(hosts: &mut Hosts, error: &mut Error) {
 pub(super) fn show_warnings(hosts: &mut Hosts) {
     for (warning, container) in verification::restart_warnings(&last_statuses(&hosts.facts)) {
         show_log(hosts, &container);
-        (hosts.reporter.problems)(&[warning]);
+        (hosts.reporter.problem)(warning);
     }
 }
 

@@ -21,7 +21,7 @@ use multi_host::{
 use problem::{Error, Exit, Problem};
 
 use super::{options::Target, report};
-use crate::terminal::{Output, text::printable_log};
+use crate::terminal::{Output, finding, text::printable_log};
 
 const INCOMPLETE_OUTPUT_MESSAGE: &str = "some hosts failed, so the output may be incomplete";
 
@@ -217,7 +217,7 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
         ..hosts::session_options(&checkout)
     };
     if let Some(outdated) = outdated.filter(|_| drops_banner) {
-        report::print_problems(&[outdated.into_warning()]);
+        finding::print(outdated.into_warning());
     }
     let mut ssh = ssh::session_command(
         &host.destination,

@@ -13,8 +13,8 @@ use multi_host::{
 };
 use problem::{Error, shell_quote};
 
-use super::report::print_problems;
 use crate::commands::{release_options::ReleaseOptions, workstation::find_project_file};
+use crate::terminal::finding;
 
 /// The hosts of a project.
 #[derive(Debug, Args)]
@@ -77,7 +77,7 @@ impl Target {
     ) -> Result<Hosts, Error> {
         let reporter = Reporter {
             line,
-            problems: print_problems,
+            problem: finding::print,
             is_live: opening.has_terminal,
         };
         Hosts::open(checkout, &self.skip, reporter, |hosts| {

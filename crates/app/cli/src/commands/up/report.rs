@@ -7,29 +7,12 @@ use multi_host::{
     plan::{Host, RunStep, UpOptions, inputs::InputCopy, moves::format_size},
     run::up::RunPlan,
 };
-use problem::Problem;
 use sys::text::pluralize;
 
-use crate::terminal::{finding, table::Table, text::printable_message};
+use crate::terminal::{table::Table, text::printable_message};
 
 const CONTAINER_TABLE_HEADINGS: [&str; 6] =
     ["SERVICE", "HOST", "STATUS", "IMAGE", "PORTS", "REVISION"];
-
-/// Prints problems, warnings first. A problem that several hosts share is printed once.
-pub(super) fn print_problems(problems: &[Problem]) {
-    let mut merged = Vec::<Problem>::new();
-    for problem in problems {
-        match merged.iter_mut().find(|known| {
-            known.severity == problem.severity && known.to_string() == problem.to_string()
-        }) {
-            Some(known) if known.part.split(", ").any(|part| part == problem.part) => {}
-            Some(known) => known.part += &format!(", {}", problem.part),
-            None => merged.push(problem.clone()),
-        }
-    }
-    merged.sort_by_key(|problem| problem.severity);
-    merged.into_iter().for_each(finding::print);
-}
 
 /// Builds the table of steps that `--dry-run` prints.
 pub(super) fn dry_run_table(
