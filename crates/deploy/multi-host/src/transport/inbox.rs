@@ -2,7 +2,8 @@
 //! child process.
 
 use std::{
-    io::{self, BufReader, Cursor, ErrorKind, Read, Write},
+    io::{self, BufRead as _, BufReader, Cursor, ErrorKind, Read, Write},
+    iter,
     path::Path,
     process::{Child, ExitStatus},
     sync::{
@@ -79,27 +80,28 @@ impl Inbox {
 
     /// Copies one incoming stream to `sink`. `path` is only used in write errors.
     pub fn receive(&self, sink: &mut dyn Write, path: &Path) -> Result<(), Error> {
-        loop {
-            let chunk = self.next_chunk()?;
-            if chunk.is_empty() {
-                return Ok(());
-            }
-            sink.write_all(&chunk).map_err(with_path(path))?;
+        for chunk in self.chunks() {
+            sink.write_all(&chunk?).map_err(with_path(path))?;
         }
+        Ok(())
     }
 
     /// Returns a reader of one stream. It has to be read to its end.
     pub fn stream_reader(&self) -> impl Read {
         StreamReader {
-            inbox: self,
-            chunk: Some(Cursor::default()),
+            chunks: self.chunks(),
+            current: Cursor::default(),
         }
     }
 
-    fn next_chunk(&self) -> Result<Vec<u8>, Error> {
-        self.next()
-            .ok_or_else(|| io::Error::from(ErrorKind::UnexpectedEof))?
-            .into_chunk()
+    /// Returns the chunks of one stream, up to the empty chunk that marks its end.
+    fn chunks(&self) -> impl Iterator<Item = Result<Vec<u8>, Error>> {
+        let next_chunk = || {
+            self.next()
+                .ok_or_else(|| io::Error::from(ErrorKind::UnexpectedEof))?
+                .into_chunk()
+        };
+        iter::repeat_with(next_chunk).take_while(|chunk| !chunk.as_ref().is_ok_and(Vec::is_empty))
     }
 
     /// Arranges for `child` to get SIGTERM when the session ends. The child must later be passed to
@@ -121,26 +123,19 @@ impl Inbox {
     }
 }
 
-struct StreamReader<'a> {
-    inbox: &'a Inbox,
-    /// The current chunk; `None` after the last one.
-    chunk: Option<Cursor<Vec<u8>>>,
+struct StreamReader<C> {
+    chunks: C,
+    current: Cursor<Vec<u8>>,
 }
 
-impl Read for StreamReader<'_> {
+impl<C: Iterator<Item = Result<Vec<u8>, Error>>> Read for StreamReader<C> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while let Some(chunk) = &mut self.chunk {
-            let length = chunk.read(buffer)?;
-            if length > 0 || buffer.is_empty() {
-                return Ok(length);
-            }
-            let next = self
-                .inbox
-                .next_chunk()
-                .map_err(|error| io::Error::other(error.to_string()))?;
-            self.chunk = (!next.is_empty()).then(|| Cursor::new(next));
+        if self.current.fill_buf()?.is_empty()
+            && let Some(chunk) = self.chunks.next()
+        {
+            self.current = Cursor::new(chunk.map_err(io::Error::other)?);
         }
-        Ok(0)
+        self.current.read(buffer)
     }
 }
 
