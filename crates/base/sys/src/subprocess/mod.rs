@@ -1,6 +1,7 @@
 //! Child processes: spawning, killing and reaping them.
 
 pub mod command;
+pub mod lines;
 mod oom_score;
 pub mod program_output;
 pub mod reaper;

@@ -7,11 +7,8 @@ use std::{
     process::{ExitStatus, Stdio},
 };
 
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
-    net::unix::pipe,
-    process::Command,
-};
+use sys::subprocess::lines::next_line_async;
+use tokio::{io::BufReader, net::unix::pipe, process::Command};
 
 use super::effects::{Progress, SINGLE_TASK_NUMBER};
 use crate::{compose_cli::variables::UNSET_WARNING_SUFFIX, console::Console};
@@ -19,8 +16,6 @@ use crate::{compose_cli::variables::UNSET_WARNING_SUFFIX, console::Console};
 /// Maximum number of buffered lines. The latest are kept, since the cause of a failure is at the
 /// end.
 const BUFFERED_LINES_MAX: usize = 2000;
-/// Maximum line length. Longer lines are split.
-const LINE_BYTES_MAX: u64 = 16 << 10;
 
 /// Runs Compose without a timeout. A terminal shows only the latest line. A pipe gets all lines
 /// once an uncached build step runs, so that CI keeps the log of a real build.
@@ -38,18 +33,9 @@ pub(super) async fn run(
     // `command` holds the write end of the pipe, which would prevent EOF.
     drop(command);
     let mut output = BufReader::new(pipe::Receiver::from_owned_fd(output.into())?);
-    let (mut held, mut is_shown) = (VecDeque::new(), false);
-    loop {
-        let mut line = Vec::new();
-        if (&mut output)
-            .take(LINE_BYTES_MAX)
-            .read_until(b'\n', &mut line)
-            .await?
-            == 0
-        {
-            break;
-        }
-        let line = String::from_utf8_lossy(&line).trim_end().to_owned();
+    let mut held = VecDeque::new();
+    let mut is_shown = false;
+    while let Some(line) = next_line_async(&mut output).await? {
         if line.contains(UNSET_WARNING_SUFFIX) {
             continue;
         }

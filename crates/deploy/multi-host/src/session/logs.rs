@@ -21,9 +21,10 @@ use discovery::docker::{
 use docker::{Container, DockerClient, EventAction, EventStream};
 use jiff::Timestamp;
 use problem::Error;
+use sys::subprocess::lines::next_line;
 use tokio::time::timeout;
 
-use crate::{messages::LogSelection, transport::lines::next_line};
+use crate::messages::LogSelection;
 
 /// Maximum wait for a Docker event before responding to the laptop.
 const EVENT_TIMEOUT: Duration = Duration::from_millis(500);

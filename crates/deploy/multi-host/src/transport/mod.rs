@@ -6,7 +6,6 @@
 
 pub mod frames;
 pub mod inbox;
-pub(crate) mod lines;
 pub(crate) mod login_error;
 pub mod session;
 pub mod ssh;

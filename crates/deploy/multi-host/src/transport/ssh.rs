@@ -16,11 +16,13 @@ use rustix::{
     event::{PollFd, PollFlags, poll},
     io::Errno,
 };
-use sys::lock;
+use sys::{
+    lock,
+    subprocess::lines::{LINE_BYTES_MAX, next_line},
+};
 
 use super::{
     frames::{Frame, HEARTBEAT_INTERVAL, HELLO_PREFIX, PROTOCOL_VERSION},
-    lines::{LINE_BYTES_MAX, next_line},
     login_error,
     session::{Connection, InputCloser, Session},
     ssh_config::SshConfig,
