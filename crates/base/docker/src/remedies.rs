@@ -9,8 +9,9 @@ use std::{
 };
 
 use problem::{Problem, shell_quote};
+use sys::process::container;
 
-use crate::{endpoint::EngineEndpoint, error::EngineError, stale_mount::own_container_id};
+use crate::{endpoint::EngineEndpoint, error::EngineError, types::short_id};
 
 /// The socket paths of the standard `docker` service.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
@@ -31,14 +32,15 @@ impl EngineError {
                         problem,
                         socket,
                         SocketPathState::classify(socket),
-                        own_container_id().is_some(),
+                        container::own_id().is_some(),
                     ),
                 };
             }
             (Self::StaleMount, _) => {
                 let remedy = "to prevent this, mount the socket's directory instead (-v /run:/host/run:ro,rslave -e \
                               DOCKER_URL=unix:///host/run/docker.sock); once Docker is running, restart the agent's container";
-                let command = own_container_id().map(|id| format!("docker restart {id}"));
+                let command =
+                    container::own_id().map(|id| format!("docker restart {}", short_id(&id)));
                 return problem.fix(remedy).run(command.unwrap_or_default());
             }
             (Self::Connect(_), _) => return problem.fix(no_listener_remedy(endpoint)),
@@ -141,7 +143,7 @@ fn with_permission_remedy(problem: Problem, socket: &Path) -> Problem {
     let Some(gid) = metadata.map(|socket| socket.gid()) else {
         return problem.fix("no group may use the socket: run the agent as its owner, or as root");
     };
-    if own_container_id().is_some() {
+    if container::own_id().is_some() {
         return problem.fix(format!(
             "start the agent's container with --group-add {gid}"
         ));
