@@ -131,7 +131,7 @@ pub struct JoinLineChange {
 /// Redacts the join line.
 impl fmt::Debug for JoinLineChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JoinOrder(hidden)")
+        f.write_str("JoinLineChange(hidden)")
     }
 }
 

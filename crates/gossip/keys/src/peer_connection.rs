@@ -47,7 +47,7 @@ pub struct HostIdentity {
 
 impl fmt::Debug for HostIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "OwnHost({:?}, {})", self.name, self.fingerprint)
+        write!(f, "HostIdentity({:?}, {})", self.name, self.fingerprint)
     }
 }
 

@@ -76,7 +76,7 @@ impl InvitationSecret {
 /// Hides the secret.
 impl fmt::Debug for InvitationSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(hidden)")
+        f.write_str("InvitationSecret(hidden)")
     }
 }
 

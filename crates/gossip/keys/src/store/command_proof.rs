@@ -61,7 +61,7 @@ impl CommandProof {
 /// Hides the text, which is also the name of the file.
 impl fmt::Debug for CommandProof {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Proof(hidden)")
+        f.write_str("CommandProof(hidden)")
     }
 }
 
