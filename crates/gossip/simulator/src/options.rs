@@ -123,7 +123,7 @@ impl NetworkProfile {
 pub enum Scenario {
     /// No changes.
     Idle,
-    /// A health check changes its result on a random host twice a second.
+    /// A health check changes its result on a random host about every 400 ms.
     Change,
     /// Many changes per second, of a hundred instances.
     Churn,
