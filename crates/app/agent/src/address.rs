@@ -79,7 +79,8 @@ impl Agent {
         gossip: memberlist::Handle,
         advertised: &AdvertisedAddress,
     ) {
-        // The agent serves its own host at 127.0.0.1 until there is an address.
+        // Having no address to advertise is only a warning: until one appears, the agent still
+        // serves its own host at 127.0.0.1.
         let mut reporter = Reporter::default();
         reporter.set(
             (advertised.rule == SelectionRule::Nothing)

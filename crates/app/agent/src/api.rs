@@ -107,7 +107,7 @@ impl Agent {
         metrics
     }
 
-    /// Starts the API, and logs how the next host can join once the address of the API is known.
+    /// Starts the API. Once its address is known, also logs how to add another host to the cluster.
     pub(super) fn start_api(&self, inputs: ApiDependencies) {
         let config = &self.config;
         let status = LocalStatus {
@@ -261,8 +261,8 @@ fn web_ui_url(bound: SocketAddr, advertised: IpAddr, is_encrypted: bool) -> Stri
     format!("{scheme}://{}/", SocketAddr::new(ip, bound.port()))
 }
 
-/// Binds the API port, and retries while another process uses it. Reports the first failure and
-/// then cancels `api_logged`.
+/// Binds the API port, and retries while another process uses it. On the first failure, reports the
+/// problem and cancels `api_logged`, so that the start-up log does not wait for the API's URL.
 async fn bind_api(address: SocketAddr, api_logged: &CancellationToken) -> TcpListener {
     let mut reporter = Reporter::default();
     loop {

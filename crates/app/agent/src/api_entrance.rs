@@ -28,7 +28,8 @@ impl Agent {
         let first = View::empty(&self.config.node_name, &self.config.cluster_name);
         let (diverted_tx, diverted_rx) = watch::channel(Arc::new(first));
         self.spawn(async move {
-            // Successive views share one `Arc` of routes, so rewrite them only when it changes.
+            // Successive views often share the same `Arc` of routes. Rewrite the routes only when a
+            // view has a different one.
             let (mut seen, mut routes) = (Arc::default(), Arc::default());
             views_rx.mark_changed();
             while views_rx.changed().await.is_ok() {

@@ -93,8 +93,8 @@ impl Agent {
         )
     }
 
-    /// Starts the data plane of this kind, except for the built-in proxy, and returns the address
-    /// on which services are served.
+    /// Chooses and returns the address on which services are served, and starts the data plane
+    /// `kind` there. The built-in proxy is not started here, but by `start_builtin_proxy`.
     fn start_planes(&self, kind: DataPlaneKind, planes: &PlaneRunner) -> IpAddr {
         let config = &self.config;
         let of_envoy = (config.envoy.bind_ip).filter(|_| kind == DataPlaneKind::Envoy);
@@ -145,8 +145,9 @@ impl Agent {
         };
     }
 
-    /// Starts the xDS server for Envoy. As in Go Sidecar, it runs by default, whichever data plane
-    /// is in use. `bind` is present if Envoy is the data plane.
+    /// Starts the xDS server for Envoy. As in Go Sidecar, the server runs by default even with
+    /// another data plane. `bind` is the services' bind address if Envoy is the data plane, and
+    /// `None` otherwise.
     fn start_xds(&self, planes: &PlaneRunner, bind: Option<IpAddr>) {
         let config = &self.config.envoy;
         let settings = envoy::Settings {
@@ -169,8 +170,8 @@ impl Agent {
         }
     }
 
-    /// Returns the built-in proxy: on Linux in a process that outlives the agent, elsewhere in the
-    /// agent.
+    /// Creates the built-in proxy. On Linux it runs in a separate process that outlives the agent;
+    /// on other systems it runs inside the agent.
     fn builtin_plane(
         &self,
         bind: IpAddr,

@@ -39,8 +39,11 @@ impl Agent {
         Some(status)
     }
 
-    /// Registers the DNS zone `sidecar` with systemd-resolved until this host leaves. Only the
-    /// services' bind address, which the agent owns, may be assigned to a second interface.
+    /// Registers the DNS zone `sidecar` with systemd-resolved until this host leaves the cluster.
+    ///
+    /// Registering assigns the DNS server's address to a dummy interface. That is safe only for the
+    /// services' bind address, which the agent owns. So nothing is registered for a wildcard,
+    /// loopback or advertised address.
     #[cfg(target_os = "linux")]
     fn register_zone(&self, server: std::net::SocketAddr) {
         let ip = server.ip();

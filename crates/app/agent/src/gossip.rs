@@ -36,8 +36,8 @@ pub(super) struct Gossip {
     pub(super) handle: memberlist::Handle,
     pub(super) events_rx: mpsc::Receiver<memberlist::Event>,
     pub(super) suspend_detector: Arc<SuspendDetector>,
-    /// This host's name and address, and whether this machine is a clone of a host that holds a
-    /// stateful service's data.
+    /// The result of checking whether this machine is a clone of a host that holds a stateful
+    /// service's data. It includes this host's name and address, to send to other hosts.
     pub(super) clone_check: MachineCopyQuery,
     /// Responds to queries from other agents.
     pub(super) responder: Arc<QueryResponder>,
@@ -81,8 +81,8 @@ impl Agent {
         startup_log::log_gossip(advertised, &handle);
         let namesake = self.start_clone_check(&handle, &responder, stored).await;
         if namesake.is_copy {
-            // Stay out of gossip even if members contact this clone, whose address may be among
-            // their seeds.
+            // A clone of another host must stay out of gossip even if members contact it. They may
+            // do so because its address is among their seeds.
             handle.set_detached(true).await;
         } else {
             self.reconnect_known_members(&handle, stored).await;
@@ -235,7 +235,8 @@ impl Agent {
         let timeout_tx = commands_tx.clone();
         self.spawn(async move {
             tokio::time::sleep(FIRST_JOIN_TIMEOUT).await;
-            // Proceed as joined after the timeout. The writer ignores a second `Joined`.
+            // If joining takes too long, let the catalog writer proceed as if this host had joined.
+            // The writer ignores the second `Joined` that is sent when the join does finish.
             let _ = timeout_tx.send(WriterCommand::Joined).await;
         });
         let handle = gossip.clone();
@@ -243,7 +244,7 @@ impl Agent {
             if !members.is_same_host && handle.members().len() <= 1 {
                 handle.add_lost_members(members.lost_members()).await;
             }
-            // Fails only after the registry has stopped, which ends the agent anyway.
+            // Sending fails only after the catalog writer has stopped, which ends the agent anyway.
             let _ = commands_tx.send(WriterCommand::Joined).await;
         };
         let joiner = Joiner::new(

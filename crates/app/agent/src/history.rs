@@ -18,7 +18,8 @@ use tokio::sync::watch;
 use super::{Agent, gossip::Gossip};
 
 impl Agent {
-    /// Records events once routing begins, and responds to other agents' queries about them.
+    /// Starts the event history. It records events once this host begins to route, and responds to
+    /// other agents' history queries.
     pub(super) async fn start_history(
         &self,
         directory: StateDirectory,

@@ -25,7 +25,8 @@ pub(super) fn lock_gossip_port(gossip: SocketAddr) -> Result<Option<UnixDatagram
         .and_then(|address| UnixDatagram::bind_addr(&address));
     match socket {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            // The other agent may have any address.
+            // The agent that holds the lock may have bound this port on another address, so also
+            // search for it at the wildcard address.
             let anywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, gossip.port()));
             let port = AgentPort::Gossip;
             let owner = port

@@ -60,9 +60,10 @@ pub(super) struct JoinRequestHandler {
     directory: StateDirectory,
 }
 
-/// A join line that is stored but not yet in use.
+/// A join line (the token with a cluster's key and seeds) that is stored, but takes effect only
+/// when the agent restarts.
 pub(super) struct PendingJoinLine {
-    /// The configuration that results from the new line.
+    /// The agent's configuration with the new join line.
     pub(super) config: Config,
     /// How to stop the running agent: [`StopMode::Restart`] if the host stays in its current
     /// cluster.
@@ -73,8 +74,9 @@ pub(super) struct PendingJoinLine {
 enum JoinDecision {
     /// This host is already in the join line's cluster.
     Keep,
-    /// Store the join line and restart with it. The `TrialJoinSuccess` is the new cluster's
-    /// approval; `None` if this host stays in its cluster or is the first host.
+    /// The agent should store this join line and restart with it. The `TrialJoinSuccess` shows that
+    /// the new cluster has admitted this host. It is `None` if this host stays in its current
+    /// cluster, or starts a new one.
     Take(JoinToken, Box<PendingJoinLine>, Option<TrialJoinSuccess>),
 }
 
@@ -129,7 +131,8 @@ impl JoinRequestHandler {
         std::future::pending().await
     }
 
-    /// Prepares the state directory for the new line, once the agent has stopped writing to it.
+    /// Prepares the state directory for the new join line. Call this only after the agent has
+    /// stopped writing to the directory.
     pub(super) async fn prepare_state_directory(self, new_line: &PendingJoinLine) {
         if new_line.stop == StopMode::Leave {
             run_blocking_work(move || KnownMembers::delete_file(&self.directory)).await;
@@ -179,7 +182,8 @@ impl JoinRequestHandler {
         Ok((joined, Some(*new_line)))
     }
 
-    /// Makes this host the first one of a private cluster, which reaches it at `address`.
+    /// Plans the join line that makes this host the first member of a new private cluster.
+    /// `address`, if given, is the address at which other hosts should reach this one.
     async fn plan_new_cluster(
         &self,
         agent: &Agent,
@@ -187,9 +191,9 @@ impl JoinRequestHandler {
         address: Option<IpAddr>,
     ) -> Result<JoinDecision, Problem> {
         let (config, port) = (&agent.config, self.gossip.local_addr().port());
-        // List this host as a seed only to make it advertise a different `address`: a host that is
-        // its own seed advertises that address. It needs no other seed, as it remembers the hosts
-        // that join it.
+        // A host that is its own seed advertises that seed's address. So list this host as a seed
+        // only if it should advertise a different `address`. It needs no other seeds, because it
+        // remembers the hosts that join it.
         let address =
             address.filter(|ip| *ip != agent.advertised_ip() && bind_address::is_present(*ip));
         let seeds = Vec::from_iter(address.map(|ip| SocketAddr::new(ip, port).to_string()));
@@ -214,7 +218,8 @@ impl JoinRequestHandler {
         ))
     }
 
-    /// Whether `invite` has stored this line, and no other host has joined since.
+    /// Whether this host started its cluster with `sidecar invite`, which stored `token`, and no
+    /// other host has joined since.
     async fn is_founder_alone(&self, agent: &Agent, token: &JoinToken) -> bool {
         agent.config.join_line_source() == Some(JoinLineSource::Stored)
             && !token.is_invitation
@@ -277,8 +282,9 @@ impl JoinRequestHandler {
                 .as_ref()
                 .is_some_and(|keys| keys.require_membership().is_ok());
         let is_own_line = has_its_keys && hosts.has_this_host;
-        // A shared key does not prove that this is the same cluster: it may come from a machine
-        // image.
+        // Having the join line's key does not prove that this host is in that cluster, because the
+        // key may have been copied with a machine image. So also require that the line lists this
+        // host or one of its peers.
         let is_in_its_cluster = uses_its_keys && (hosts.has_peer || hosts.has_this_host);
         let present = &agent.config.gossip_security;
         let is_line_in_use = present.keys == GossipKeys::Token(token.clone());
@@ -329,7 +335,8 @@ impl JoinRequestHandler {
         next: &Config,
     ) -> Result<JoinCandidate, Problem> {
         let (directory, gossip) = (self.directory.clone(), self.gossip.clone());
-        // On a host with several networks, the seeds decide the address.
+        // Choose the advertised address again: on a host with several networks, it depends on the
+        // seeds, which the new join line changes.
         let ip = advertise_address(next).unwrap_or_else(|_| agent.advertised_ip());
         let (token, next) = (token.clone(), next.clone());
         let prepare =
@@ -471,7 +478,8 @@ impl JoinLineHosts {
     }
 }
 
-/// Returns the configuration with which the agent starts once it has stored this line.
+/// Returns the configuration with which the agent would start after storing `token` as its join
+/// line.
 fn config_with_join_line(
     agent: &Agent,
     flags: &AgentFlags,

@@ -101,7 +101,8 @@ struct Agent {
     withdrawal: CancellationToken,
     /// Cancelled before `shutdown` when this host leaves the cluster.
     leaving: CancellationToken,
-    /// Cancelled when this machine turns out to be a clone of another host after it has joined.
+    /// Cancelled if this machine, after it has joined the cluster, turns out to be a clone of
+    /// another host that is still running.
     found_original: CancellationToken,
 }
 
@@ -141,8 +142,8 @@ pub fn run<'a>(
     })
 }
 
-/// Runs the agent under one name and join line. Returns the next configuration if one of them has
-/// changed.
+/// Runs the agent until it is stopped, or until the host's name or its join line changes. After
+/// such a change, returns the configuration with which to start again.
 async fn run_member(
     config: Config,
     version: Version<'static>,
@@ -150,8 +151,8 @@ async fn run_member(
     signals: &mut Signals,
 ) -> anyhow::Result<Option<Config>> {
     startup_log::log_settings(&config, version);
-    // This lock is taken first and released last, so an agent never finds its directories locked by
-    // its predecessor.
+    // The gossip port is locked before the directories and released after them. So an agent that
+    // gets this lock never finds the directories still locked by the previous agent.
     #[cfg(target_os = "linux")]
     let _instance_lock = instance_lock::lock_gossip_port(config.gossip_bind)?;
     let (config, _directory_locks) = stored_state::lock_user_directories(config, flags)?;
@@ -289,7 +290,8 @@ impl Agent {
         let traffic = self.start_traffic(&planes, &handle, &responder);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let commands_tx = writer.commands_tx.clone();
-        // A cloned machine receives no updates, so it is never ready and serves no guests.
+        // A machine that is a clone of another host stays out of gossip, so its catalog is never
+        // current. As a result, it never becomes ready and serves no guests.
         let is_current_rx = if is_copy {
             watch::channel(false).1
         } else {
@@ -329,8 +331,8 @@ impl Agent {
             writer,
         });
         if is_copy {
-            // A clone does not join. Sending cannot fail: the writer runs until `commands_tx` is
-            // dropped.
+            // A clone of another host does not join the cluster, so tell the catalog writer not to
+            // wait for that. Sending cannot fail: the writer runs until `commands_tx` is dropped.
             let _ = commands_tx.send(WriterCommand::Joined).await;
         } else {
             self.start_join(handle.clone(), commands_tx.clone(), keys, stored.members);
@@ -374,9 +376,9 @@ impl Agent {
         *self.advertise_tx.borrow()
     }
 
-    /// Stops all components. [`StopMode::Leave`] first announces that this host leaves, while
-    /// everything still works. Otherwise gossip stops last: peers suspect this host only after
-    /// that.
+    /// Stops all components. With [`StopMode::Leave`], it first announces that this host leaves,
+    /// while all components still work. In the other modes gossip is stopped last, so that peers do
+    /// not suspect this host while its other tasks are still stopping.
     async fn stop(self, how: StopMode, running: RunningAgent) {
         let RunningAgent {
             gossip,

@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use super::{Agent, stored_state::StoredState};
 
 impl Agent {
-    /// Returns whether this machine is a clone, as far as that is known before joining, and
-    /// responds to the same query from other hosts.
+    /// Checks whether this machine is a clone of another host, as far as that can be known before
+    /// joining, and returns the result. Also starts responding to other hosts' clone checks.
     pub(super) async fn start_clone_check(
         &self,
         gossip: &Handle,
@@ -39,7 +39,8 @@ impl Agent {
         own
     }
 
-    /// Finishes the clone check, which may last for a probation period, and stores its result.
+    /// Finishes the clone check in a background task, and stores its result. If this machine may be
+    /// a clone, the task keeps looking for the original host for a limited time.
     pub(super) fn finish_clone_check(
         &self,
         own: MachineCopyQuery,

@@ -17,9 +17,9 @@ use super::Agent;
 const ROUTE_APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Agent {
-    /// Reports to the writer the catalog version that the data plane has applied, so that the
-    /// writer can confirm records to other hosts. Returns a channel that tells whether the data
-    /// plane applies new routes in time.
+    /// Starts the task that tells the catalog writer which catalog version the data plane has
+    /// applied. The writer needs that to confirm to other hosts that this host routes to their
+    /// instances. Returns a channel that tells whether the data plane applies new routes in time.
     pub(super) fn start_route_acks(
         &self,
         planes: &PlaneRunner,
@@ -43,8 +43,9 @@ async fn report_applied_routes(
     planes.ports_released.cancelled().await;
     let mut reports_rx = planes.reports.subscribe();
     loop {
-        // Wait for this view to be applied before looking at newer ones: under constant change, a
-        // data plane never catches up.
+        // Wait until the data plane has applied this view before looking at a newer one. If the
+        // catalog changes constantly, the data plane never reaches the newest view, so waiting for
+        // that would never end.
         let view = planes.views_rx.borrow_and_update().clone();
         let deadline = Instant::now() + ROUTE_APPLY_TIMEOUT;
         let mut served = planes.reports.served_routes();

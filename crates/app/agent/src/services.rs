@@ -138,7 +138,8 @@ impl Agent {
             client: HttpClient::new(self.instance_dialer()),
             status_tx: self.statuses.listeners_tx.clone(),
         };
-        // Subscribe before the writer makes the first change.
+        // Start the dispatcher here, not in its task, so that it subscribes before the catalog
+        // writer makes its first change.
         let dispatcher = WebhookDispatcher::start(settings);
         self.spawn(dispatcher.run(listeners_rx));
     }

@@ -20,8 +20,9 @@ const STAND_IN_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Maximum number of services that a problem report names.
 const SERVICES_IN_MESSAGE_MAX: usize = 4;
 
-/// Compares the stand-in containers in Docker with those connected to the proxy. Sleeps on a host
-/// without any.
+/// Periodically checks that this host's containers can reach the services that they call by name,
+/// for example that each stand-in is connected to the proxy. Reports the faults that two
+/// consecutive checks find. Does not poll on a host that has nothing to check.
 pub(super) async fn watch_name_routing_faults(
     mut host_rx: watch::Receiver<LocalHost>,
     planes: PlaneRunner,
@@ -59,15 +60,17 @@ fn find_name_routing_faults(
     for connected in status.iter().flat_map(|status| &status.stand_ins.services) {
         unconnected.remove(&connected.service);
     }
-    // A service on another host has two stand-in containers here. One being connected does not mean
-    // that the other is running, so include those known to be absent.
+    // This host runs two stand-in containers for each remote service, so one may be connected to
+    // the proxy while the other is stopped. Therefore also report the services for which discovery
+    // has found a stand-in stopped or missing.
     let stand_ins = unconnected.union(&projects.absent_stand_ins);
     let mut faults =
         BTreeSet::from_iter(stand_ins.map(|name| (NameRoutingFault::StandIn, name.clone())));
 
     let view = planes.views_rx.borrow().clone();
-    // Report only services that have a route. The proxy may not start until it has its first route,
-    // and a stand-in without one may belong to a guest (a non-member client) of another cluster.
+    // Report only services that have a route, for two reasons. The proxy may not start until it has
+    // its first route. And a stand-in without a route may belong to a `sidecar connect` guest of
+    // another cluster.
     let is_routed = |name: &String| view.is_routing && view.routes.named.contains_key(name);
     for (name, ids) in &projects.direct {
         if ids.is_empty() {

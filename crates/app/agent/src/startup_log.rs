@@ -64,8 +64,9 @@ pub(super) fn log_gossip(advertised: &AdvertisedAddress, gossip: &memberlist::Ha
 }
 
 impl Agent {
-    /// Logs how the next host can join, once this host routes and the API has logged its address
-    /// (`api_logged`). Logs `ready` when the start-up is complete.
+    /// Starts the task that finishes the start-up log. Once this host has routes and the API has
+    /// logged its address (`api_logged`), it logs how to add another host. When the start-up is
+    /// complete, it logs `ready`.
     pub(super) fn start_startup_log(
         &self,
         api_logged: CancellationToken,
@@ -129,7 +130,7 @@ fn join_advice(config: &Config, advertised: IpAddr) -> Option<String> {
 }
 
 fn advice_by_invitation(config: &Config, allowed: &str) -> String {
-    // A join line does not contain the label.
+    // A join line does not contain the gossip label, so the user has to set it on the new host.
     let label = match config.setting(variables::GOSSIP_LABEL.name()) {
         Some(label) if !label.is_default() => format!(" with {}", label.to_shell_assignment()),
         _ => String::new(),

@@ -17,8 +17,9 @@ use tracing::{info, warn};
 
 use super::Agent;
 
-/// Timeout for other hosts to confirm the withdrawal and for open connections to close. Connections
-/// get the same time when an agent leaves.
+/// How long a host that is shutting down waits for other hosts to stop routing to its instances,
+/// and for open connections to close. Connections get the same time when an agent leaves the
+/// cluster.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// File in the unit's runtime directory whose creation lets the shutdown continue.
 const WITHDRAWN_MARKER_FILE: &str = "withdrawn";
@@ -30,8 +31,8 @@ impl Agent {
         let directory = env::var_os("RUNTIME_DIRECTORY");
         let file = directory.map(|directory| Path::new(&directory).join(WITHDRAWN_MARKER_FILE));
         if let Some(file) = &file {
-            // The file exists only if the previous agent withdrew and the host has not rebooted
-            // since.
+            // Remove a leftover marker file. There is one only if the previous agent withdrew its
+            // instances and the host has not rebooted since, so an error here is normal.
             let _ = fs::remove_file(file);
         }
         let withdrawal = self.withdrawal.clone();

@@ -112,8 +112,8 @@ impl Agent {
             outputs,
         );
 
-        // Not tracked: the task ends after the leave messages, when the last sender of commands is
-        // dropped.
+        // The writer is not one of the agent's tracked tasks. It ends when the last sender of its
+        // commands is dropped, which happens after the leave messages have been sent.
         sys::task::spawn(registry.run(WriterReceivers {
             local_rx,
             gossip_rx: gossip.events_rx,

@@ -30,7 +30,7 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Formats milliseconds.
+/// Formats a time given in milliseconds: as `123 ms` below 10 s, and like `format_duration` above.
 pub fn format_millis(millis: f64) -> String {
     if millis < 10_000.0 {
         format!("{millis:.0} ms")

@@ -66,8 +66,8 @@ pub(crate) fn is_local_url(url: &str, host: &LocalHost) -> bool {
     }
 }
 
-/// Returns the ports of healthy local instances that this host reaches at the loopback address of
-/// its own name.
+/// Returns the loopback address to use for each port of a healthy local instance, if this host
+/// reaches that port at the loopback address that its own name resolves to.
 fn loopback_addresses<'a>(
     snapshot: &'a Snapshot,
     host: &LocalHost,
@@ -100,8 +100,8 @@ fn with_addresses(record: &Service, addresses: &BTreeMap<PortKey<'_>, IpAddr>) -
             .copied()
             .filter(|_| !port.is_private())
     };
-    // No `Locality` means that the static file gives this instance an explicit address, which is
-    // kept.
+    // Leave a record without a `Locality` unchanged: the static file gives such an instance an
+    // explicit address, not the host's own name.
     if record.locality.is_none()
         || record
             .port_list()

@@ -106,7 +106,7 @@ impl SampleWriter<'_> {
             .write_line(format_args!("{name}{{{labels}}} {value}"));
     }
 
-    /// Writes a sample for each item, which is given with its labels.
+    /// Writes one sample for each `(labels, item)` pair. `read` extracts the value from the item.
     fn add_each<T, V: Display>(mut self, items: &[(String, T)], read: impl Fn(&T) -> V) {
         for (labels, item) in items {
             self.add(labels, read(item));

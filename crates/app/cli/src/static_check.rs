@@ -34,13 +34,15 @@ const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct StaticFilePreview {
     pub(crate) path: PathBuf,
     pub(crate) services: Vec<(Service, CheckStatus)>,
-    /// Routes if all checks pass, without the services of other hosts.
+    /// The routes that would exist if all health checks passed, ignoring the services of other
+    /// hosts.
     pub(crate) routes: Routes,
     /// Warnings about questionable settings of the services.
     pub(crate) remarks: Vec<String>,
 }
 
-/// Reads `file` as an agent with this configuration would. The inner error is about the file.
+/// Reads the static file `file` as an agent with this configuration would. The inner error means
+/// that the file is invalid or unreadable.
 ///
 /// # Errors
 /// If no network interface has an address that other hosts can reach.

@@ -84,7 +84,7 @@ pub struct ClusterProblemCollector {
 }
 
 impl ClusterProblemCollector {
-    /// Creates the reader, loading the deploy records that earlier agent processes saved.
+    /// Creates the collector, and loads the deploy records that earlier agent processes saved.
     pub async fn load(
         gossip: Handle,
         views_rx: watch::Receiver<Arc<View>>,

@@ -113,7 +113,8 @@ impl ExplainContext {
         selected
     }
 
-    /// Returns whether the subject is a name or an ID that no existing instance has.
+    /// Returns whether `subject`, the argument of `sidecar explain`, is a name or an ID that no
+    /// existing instance has.
     pub fn is_unknown_subject(&self, subject: &str) -> bool {
         parse_port(subject).is_none()
             && self
@@ -213,9 +214,9 @@ impl ExplainContext {
             .collect()
     }
 
-    /// Returns the agent's current problems for a component (`part`) and `subject` as steps. If
-    /// there are none, returns the fallback problem `plain`. In both cases, the steps get their
-    /// name and result from `plain`.
+    /// Returns the agent's current problems for a component (`part`) and `subject` as explanation
+    /// steps. If there are none, returns one step for the fallback problem `plain`. Either way, the
+    /// steps take their name and their state (warning or failure) from that fallback.
     pub(super) fn problem_steps_or_fallback(
         &self,
         part: &str,

@@ -221,7 +221,7 @@ fn record_step(instance: &Instance, world: &ExplainContext) -> Finding {
     world.suggest_remote_explain(instance, record).into()
 }
 
-/// Adds to the problem `record` the reason why the instance is a tombstone (marked as gone).
+/// Adds a cause to the problem `record`: the reason why the catalog marks the instance as gone.
 fn add_tombstone_cause(instance: &Instance, record: Problem, world: &ExplainContext) -> Problem {
     let cause = match world.host(&instance.hostname).map(|host| &host.state) {
         Some(HostState::Alive) => {
@@ -312,8 +312,8 @@ fn port_steps(instance: &Instance, world: &ExplainContext) -> Vec<Finding> {
     let claims = instance.ports_with_service_port();
     steps.extend(claims.filter_map(|claim| loopback::tunnel_step([instance], claim.service_port)));
     steps.extend(project::named_port_steps(instance));
-    // Only for a local instance: on other hosts, the missing tunnel already shows up as a route
-    // exclusion.
+    // Warn about a missing tunnel only for a local instance. For a remote one, the missing tunnel
+    // is already reported as the reason why its route excludes it.
     if world.is_announced_locally(instance) && instance.lacks_tunnel() {
         let local = Problem::warning("tunnel", "other hosts cannot reach it")
             .because("its port is not published, and without a gossip key there is no tunnel");

@@ -4,7 +4,7 @@ use problem::{Finding, Mark};
 
 use crate::schema::{GuestPort, GuestStatus, PortState};
 
-/// Reports the local ports that route to a port of a service.
+/// Reports the localhost ports on which `sidecar connect` offers port `number` of a service.
 pub(super) fn local_port_steps(
     guest: &GuestStatus,
     service: &str,

@@ -42,7 +42,8 @@ const LIST_ITEMS_MAX: usize = 16;
 /// The command that diagnoses a host.
 const DOCTOR_COMMAND: &str = "sidecar doctor";
 
-/// Explains the instances or the port that the subject selects.
+/// Explains the routing of `subject`, the argument of `sidecar explain`: a service name, an
+/// instance ID or a port.
 pub fn explain(subject: &str, world: &ExplainContext) -> Explanation {
     let selected = world.select_instances(subject);
     let mut parts = match (selected.as_slice(), parse_port(subject)) {

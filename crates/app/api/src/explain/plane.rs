@@ -109,8 +109,8 @@ fn needs_builtin_proxy(route: &Route) -> bool {
     route.private || route.balancing.is_some()
 }
 
-/// Returns the error, if any, of a data plane other than the built-in proxy. The outer option is
-/// `None` if that data plane serves nothing.
+/// Returns the state of an external data plane (any but the built-in proxy): `None` if it serves
+/// nothing, `Some(None)` if it works, and `Some(Some(error))` if it has an error.
 fn external_plane_error<'a>(
     plane: &PlaneKind,
     world: &'a ExplainContext,
@@ -136,8 +136,8 @@ fn proxy_port_of<'a>(route: &Route, world: &'a ExplainContext) -> Option<&'a Pro
     };
     ports
         .iter()
-        // Find nothing for `sidecar connect`: its local port numbers may differ from the service
-        // ports.
+        // Return `None` for `sidecar connect`, because its proxy's local port numbers may differ
+        // from the service ports.
         .filter(|_| world.overview.guest.is_none())
         .find(|port| port.service_port == route.service_port)
 }

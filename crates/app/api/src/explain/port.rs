@@ -88,8 +88,8 @@ pub(super) fn explain(port: u16, world: &ExplainContext) -> Part {
     explanation_from_steps(format!("service port {port}"), steps)
 }
 
-/// Reports the instances of other services that are excluded because they claim the same service
-/// port.
+/// Reports the instances of other services that are left out of the routes because they use the
+/// same service port as `claim`.
 pub(super) fn port_conflict_steps(claim: &Port, world: &ExplainContext) -> Vec<Finding> {
     let excluded = world.routes.excluded.iter();
     let rivals = excluded.filter(|other| {

@@ -58,8 +58,9 @@ pub(super) fn data_home_steps(
         let runs_there = instances.any(|instance| {
             instance.name == service && instance.hostname == home.host && !instance.is_gone()
         });
-        // A problem with the data's home host is only a warning: a copy started with `--force` may
-        // still serve, and the other steps show whether one does.
+        // A problem with the service's home is only a warning, because an instance that was started
+        // on another host with `--force` may still serve. The other steps show whether any instance
+        // does.
         let fault = Problem::warning("home", &what);
         steps.push(match (home.is_member, runs_there) {
             (true, true) => Finding::ok("home", what),
@@ -184,8 +185,8 @@ fn steps_for_named_port(instance: &Instance, port: &Port, world: &ExplainContext
     world.problem_steps_or_fallback("route", &instance.id, unrouted.run(DOCTOR_COMMAND))
 }
 
-/// Warns if a route is in mode http, but the clients that use it through this host's stand-in
-/// container do not seem to speak HTTP.
+/// Warns if a route is in `http` mode, but the clients that use it through this host's stand-in do
+/// not seem to speak HTTP.
 fn wrong_mode_step(route: &Route, world: &ExplainContext) -> Option<Finding> {
     let mut ports = world.proxy.stand_ins.get(&route.service)?.iter();
     let port =

@@ -44,8 +44,8 @@ pub(super) fn rejection_steps(route: &Route, world: &ExplainContext) -> Vec<Find
 }
 
 /// Returns a warning if the proxy's own error responses on `port` suggest that the service needs
-/// mode tcp; `fix` says how to select that mode. The agent does not register this as a problem,
-/// since any stray client can cause it.
+/// `tcp` mode; `fix` says how to select that mode. The agent does not list this among its problems,
+/// since any stray client can cause such errors.
 pub(super) fn wrong_mode_warning(route: &Route, port: &ProxyPort, fix: &str) -> Option<Problem> {
     if !matches!(route.mode, Mode::Http | Mode::Ws) {
         return None;

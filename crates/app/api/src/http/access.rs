@@ -90,8 +90,8 @@ pub struct AccessPolicy {
     closed_to_public: bool,
     names: Vec<String>,
     warnings: Mutex<LogLimiter>,
-    /// When a forwarded request was last treated as local, and the reporter of that warning.
-    /// Dropping the reporter clears the warning.
+    /// The time at which a request from a reverse proxy was last treated as local, and the reporter
+    /// that holds the warning about it. Dropping the reporter clears the warning.
     forwarded: Mutex<Option<(Instant, Reporter)>>,
 }
 
@@ -130,7 +130,7 @@ impl Permission {
 pub(super) enum AccessError {
     /// A page of another origin tries to change state.
     Origin,
-    /// `Host` is not a name of this host.
+    /// The request's `Host` header does not name this host.
     Misdirected(String),
     /// Only clients on this host may make the request, as no tokens are configured.
     NotLocal,
@@ -148,9 +148,9 @@ pub(super) enum AccessError {
 }
 
 impl AccessPolicy {
-    /// `token_reads` requires a token for read requests from other hosts, too. `names` are the
-    /// names of this host; `*.NAME` matches all names below `NAME`. Without `tokens_rx`, no token
-    /// is ever accepted.
+    /// Creates the policy. With `token_reads`, clients on other hosts need a token even to read.
+    /// `names` are the accepted values of the `Host` header; `*.NAME` matches all names below
+    /// `NAME`. Without `tokens_rx`, no token is ever accepted.
     pub fn new(
         tokens_rx: Option<watch::Receiver<Arc<Tokens>>>,
         token_reads: bool,
@@ -206,9 +206,9 @@ impl AccessPolicy {
         })
     }
 
-    /// Raises a warning if a request that a reverse proxy forwarded counts as local, and clears an
-    /// expired warning. No timer is needed: reading the warning takes a request, which runs this
-    /// check first.
+    /// Raises a warning if a request that a reverse proxy forwarded counts as local, and clears
+    /// that warning once it has expired. Expiry needs no timer: the warning can only be read with
+    /// an API request, and every request runs this check first.
     fn warn_if_forwarded(
         &self,
         client: Option<ClientAddresses>,
@@ -235,8 +235,8 @@ impl AccessPolicy {
         if client.is_some_and(ClientAddresses::is_local) || self.accepts_token(token) {
             return Audience::Operator;
         }
-        // An unredacted response tells the client that its token was right, so tokens could be
-        // guessed here. Log the wrong ones.
+        // Log wrong tokens here too. Whether the response is redacted tells the client whether its
+        // token was right, so this could be used to guess tokens.
         if token.is_some() && self.tokens_rx.is_some() {
             self.log_wrong_token(client);
         }

@@ -22,9 +22,9 @@ pub struct EnvoyV1Settings {
     pub entrance: ApiAlias,
 }
 
-/// Returns the instances of a service at a ServicePort; `None` if `service` has another format than
-/// `NAME:PORT`. A service that no host offers has an empty list. Instances that only the built-in
-/// proxy reaches are left out.
+/// Returns the JSON list of a service's instances at one service port; `None` unless `service` has
+/// the form `NAME:PORT`. The list is empty for a service that no host offers. Instances that only
+/// the built-in proxy can reach are left out.
 pub(super) fn registration_json(
     routes: &Routes,
     snapshot: &Snapshot,
@@ -82,8 +82,9 @@ pub(super) fn clusters_json(routes: &Routes) -> String {
     json!({ "clusters": clusters.collect::<Vec<_>>() }).to_string()
 }
 
-/// Returns the listeners of all services. Only mode http gets an HTTP filter. Mode ws is proxied as
-/// TCP, since Envoy's v1 API has no WebSocket upgrades.
+/// Returns the JSON list of Envoy listeners for all services. Only services in `http` mode get an
+/// HTTP filter. Those in `ws` mode are proxied as TCP, since Envoy's v1 API has no WebSocket
+/// upgrades.
 pub(super) fn listeners_json(routes: &Routes, settings: EnvoyV1Settings) -> String {
     let listeners = routes_by_name(routes).into_iter().map(|(name, port, route)| {
         let filter = match route.mode {

@@ -22,8 +22,8 @@ fn home_manager(api: &Api) -> Option<&HomeManager> {
     api.member_commands().ok()?.homes.as_ref()
 }
 
-/// Returns the table of homes. Reads it from the `HomeManager` if there is one: that table shows a
-/// change as soon as its command returns, whereas the published view may lag behind.
+/// Returns the table of homes. It is read from the `HomeManager` if there is one, because the
+/// manager's table is updated before a command returns, whereas the published view may lag behind.
 fn homes_table(api: &Api) -> Arc<catalog::Homes> {
     home_manager(api).map_or_else(
         || api.views_rx.borrow().host.homes.clone(),
@@ -129,8 +129,9 @@ pub(super) async fn set_home(
     let snapshot = api.views_rx.borrow().catalog.clone();
     let known = current_homes(api);
     let known = known.for_service(&service);
-    // Reject an unknown service only for `sidecar home`. `sidecar compose` knows the service from
-    // its Compose file, even after the cluster has forgotten all its instances.
+    // Reject an unknown service only if the request comes from `sidecar home`. `sidecar compose`
+    // takes the name from a Compose file, so the name is valid even after the cluster has forgotten
+    // all instances of the service.
     let is_known = known.is_some() || stateful_instances(&snapshot, &service).next().is_some();
     if !is_known && reason == HomeReason::Command {
         let message = format!("{service:?} is not a stateful service; `sidecar home` lists them");
@@ -150,7 +151,8 @@ pub(super) async fn set_home(
             &format!("a member: {members}"),
         ));
     }
-    // For a move or restore, `sidecar compose` has inspected the data itself.
+    // Skip the search for the host's copy of the data with `force`, and for a move or a restore. In
+    // those two cases, `sidecar compose` has already inspected the data.
     let is_vouched_for = query.flag("force")? || reason != HomeReason::Command;
     if !is_vouched_for && !was_home && !has_run_on(api, &snapshot, &service, host).await {
         let message = format!(
@@ -179,7 +181,8 @@ async fn has_run_on(api: &Api, snapshot: &Snapshot, service: &str, host: &str) -
     services.any(|other| other.service == name)
 }
 
-/// Forgets the home of a removed service, so that its next start counts as its first.
+/// Forgets the home of a removed service. If the service is started again, it is treated as a new
+/// one.
 pub(super) async fn forget_home(
     api: &Api,
     member: &MemberCommands,

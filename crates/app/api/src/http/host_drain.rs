@@ -69,7 +69,7 @@ pub(super) async fn undrain(api: &Api, member: &MemberCommands, head: &Parts) ->
     await_complete_view(api, until).await?;
     let kept = send_drain_operation(member, DrainOperation::Undrain).await?;
     let mut views_rx = api.views_rx.clone();
-    // After the timeout, the response shows the instances that are not healthy.
+    // A timeout is not an error: the response then shows which instances are still unhealthy.
     let _ = timeout_at(until, views_rx.wait_for(|view| are_checks_passed(view))).await;
 
     let view = current_view(api);
@@ -93,7 +93,7 @@ pub(super) async fn undrain(api: &Api, member: &MemberCommands, head: &Parts) ->
 pub async fn await_clients_moved(api: &Api, within: Duration) {
     let until = Instant::now() + within;
     let mut views_rx = api.views_rx.clone();
-    // The shutdown goes on whatever the outcome of each step.
+    // Errors and timeouts are ignored in this function, because the host shuts down anyway.
     let _ = timeout_at(
         until,
         views_rx.wait_for(|view| serves_only_irreplaceable_services(view)),
@@ -106,7 +106,8 @@ pub async fn await_clients_moved(api: &Api, within: Duration) {
     await_connections_closed(&view, &instances, until).await;
 }
 
-/// Whether this host serves only services that no other host can take over.
+/// Whether all healthy proxied instances of this host belong to services that no other host can
+/// take over.
 fn serves_only_irreplaceable_services(view: &View) -> bool {
     let mut serving = proxied_local_instances(view);
     serving.retain(|record| record.is_alive());
@@ -167,8 +168,8 @@ fn services_served_only_here<'a>(
     ports.into_iter().map(|(name, ..)| name).collect()
 }
 
-/// Returns service, protocol and number of each ServicePort of an instance; the number is 0 for
-/// named ports.
+/// Returns the service name, protocol and service port number of each routable port of an instance.
+/// The number is 0 for a port that is reached only by Compose service name.
 fn service_ports(record: &Service) -> impl Iterator<Item = (&str, &str, u16)> {
     let claims = record.port_list().iter();
     let claims = claims.filter(|port| port.is_routable());
@@ -183,8 +184,7 @@ fn check_no_outage(instances: &[Arc<Service>], view: &View) -> HandlerResult<()>
     }
     let names = format_list_up_to(&services, SERVICES_NAMED_MAX);
     let host = &view.catalog.hostname;
-    // Stateful services need other advice than starting a second instance, which would lack the
-    // data.
+    // For a stateful service, do not advise starting a second instance: it would not have the data.
     let has_data = instances
         .iter()
         .any(|record| record.traits.has_data() && services.contains(record.name.as_str()));

@@ -27,7 +27,8 @@ use super::{
 };
 use crate::schema::{ChangeReport, Expelled, HostProblem, Joined, encode};
 
-/// A request that the agent join a cluster with a join line.
+/// A request for the agent to join a cluster. The cluster is given by a join line, the token that
+/// holds its key and seeds.
 #[derive(Debug)]
 pub struct JoinRequest {
     /// The join line and its options.
@@ -92,7 +93,8 @@ async fn parse_authorised_command<T: DeserializeOwned>(
     Ok(order)
 }
 
-/// Asks the agent to join a cluster, with the join line from the request's proof file.
+/// Asks the agent to join a cluster. The join line comes from the request's proof file, a
+/// single-use file that the client has written to the state directory.
 pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     if member.state_directory.path().is_none() {
@@ -113,7 +115,8 @@ pub(super) async fn join(member: &MemberCommands, head: &Parts) -> HandlerResult
     }
 }
 
-/// Adds the host invitation that the request's proof file describes.
+/// Adds an invitation for new hosts. Its details come from the single-use file in the state
+/// directory that authorises the request.
 pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?;
@@ -125,7 +128,8 @@ pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> HandlerResu
     ))))
 }
 
-/// Adds the guest invitation that the request's proof file describes.
+/// Adds an invitation for a guest. Its details come from the single-use file in the state directory
+/// that authorises the request.
 pub(super) async fn invite_guest(member: &MemberCommands, head: &Parts) -> HandlerResult {
     let query = QueryParameters::parse(head, &["proof"])?;
     let keys = require_key_store(member)?;

@@ -107,15 +107,15 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, so that running out of file descriptors does not become a busy
 /// loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Idle time before TCP keepalive probes; a vanished client is detected after this time and three
-/// probes.
+/// How long a connection may be idle before TCP keepalive probes begin. A vanished client is
+/// detected after this time plus three probes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Interval between keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of unhealthy instances per response whose host is asked why the check failed.
 const CHECK_FAILURE_LOOKUPS_MAX: usize = 8;
 
-/// Data sources of the API, and the destination of its commands.
+/// Everything that the API serves: its data sources, and the channels that carry out its commands.
 #[derive(Clone)]
 pub struct Api {
     /// The newest catalog with its routes.
@@ -170,17 +170,17 @@ pub enum ProcessRole {
 /// Channels and handles to the agent components that carry out API commands.
 #[derive(Clone)]
 pub struct MemberCommands {
-    /// Destination of drain and undrain commands for a single instance.
+    /// Channel for drain and undrain commands for a single instance.
     pub drain_tx: mpsc::Sender<cluster_state::writer::DrainRequest>,
-    /// Destination of drain and undrain commands for the whole host.
+    /// Channel for drain and undrain commands for the whole host.
     pub host_drain_tx: mpsc::Sender<cluster_state::writer::HostDrainRequest>,
-    /// Destination of commands that hold traffic back from new instances during a deploy.
+    /// Channel for commands that keep traffic away from new instances during a deploy.
     pub hold_tx: mpsc::Sender<cluster_state::writer::HoldRequest>,
-    /// Destination of requests for the deploy lock.
+    /// Channel for requests to acquire or release a deploy lock.
     pub locks_tx: mpsc::Sender<cluster_state::locks::HolderRequest>,
-    /// Destination of commands to forget a dead host; `None` without gossip.
+    /// Carries out commands to forget a dead host; `None` without gossip.
     pub departures: Option<cluster_state::departures::Departures>,
-    /// Destination of commands that set a service's home (the host with its data); `None` without
+    /// Carries out commands that set a service's home (the host with its data); `None` without
     /// gossip.
     pub homes: Option<cluster_state::data_homes::HomeManager>,
     /// Reads the container inventories of all hosts; `None` without gossip.
@@ -189,13 +189,14 @@ pub struct MemberCommands {
     pub problems: Option<Arc<crate::cluster_problems::ClusterProblemCollector>>,
     /// Version of the drain state last written to disk.
     pub drains_written_rx: channel::Receiver<cluster_state::drains::drains_file::WriteStatus>,
-    /// The store of the gossip keys; `None` unless the agent has a join line and so manages the
-    /// keys itself.
+    /// The store of the gossip keys. It exists only if the agent was started with a join line (the
+    /// token that holds a cluster's key and seeds), because only then does it manage the keys
+    /// itself.
     pub keys: Option<Arc<keys::store::KeyStore>>,
     /// The agent's state directory. Clients authorise key commands by writing single-use proof
     /// files there.
     pub state_directory: StateDirectory,
-    /// Destination of requests to join a cluster.
+    /// Channel for requests to join a cluster.
     pub join_tx: mpsc::Sender<JoinRequest>,
 }
 
@@ -256,7 +257,7 @@ impl Api {
     }
 
     /// Returns the error that keeps a data plane from applying new routes. If several data planes
-    /// have one, returns that of the one with the oldest routes.
+    /// have errors, the data plane with the oldest routes is chosen.
     fn data_plane_error(&self) -> Option<String> {
         let reports = self.local.planes.all().into_values();
         let problems =
@@ -279,8 +280,8 @@ impl fmt::Debug for MemberCommands {
     }
 }
 
-/// Serves requests on `listeners`, at least one, until `shutdown`, then lets open connections
-/// finish for 5 s.
+/// Serves requests on `listeners`, which must not be empty. After `shutdown`, open connections get
+/// 5 s to finish.
 pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: CancellationToken) {
     let limits = ConnectionLimits::for_this_process();
     let tls = api.tls.clone();
@@ -317,7 +318,8 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
         }
         let client = match (stream.peer_addr(), stream.local_addr()) {
             (Ok(peer), Ok(local)) => Some(ClientAddresses { peer, local }),
-            // The client has most likely disconnected. If not, it is treated as remote.
+            // The connection's addresses are unavailable, most likely because the client has
+            // disconnected. If it has not, it is treated as remote.
             _ => None,
         };
         let (handler, shutdown, tls) = (handler.clone(), shutdown.clone(), tls.clone());

@@ -11,12 +11,12 @@ use tokio::time::{Instant, sleep};
 /// Interval between counts of the open connections.
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Open connections of an instance; `None` if the agent sees none, but cannot observe all its
-/// ports.
+/// The open connections of an instance. `None` means unknown: the agent found no connection, but
+/// cannot observe all ports of the instance.
 pub(super) type OpenConnections = Option<BTreeSet<OpenConnection>>;
 
-/// Waits until each instance has been seen without a connection, or until `until`. Returns the
-/// remaining connections.
+/// Waits until each instance has been seen without a connection, or until the deadline passes.
+/// Returns each instance's remaining connections.
 pub(super) async fn await_connections_closed(
     view: &View,
     instances: &[Arc<Service>],
@@ -57,7 +57,8 @@ pub(super) async fn await_connections_closed(
 
 /// Returns an instance's proxied TCP ports.
 fn tcp_ports(view: &View, record: &Service) -> Vec<InstancePort> {
-    // The proxy reaches an isolated container from inside the container's own network.
+    // The port of a container that is isolated from the host does not count as relayed, because the
+    // proxy connects to it from inside the container's own network namespace.
     let container = view.host.containers.get(&record.id);
     let is_isolated = container.is_some_and(|container| container.namespace.is_some());
     let ports = record.port_list().iter();

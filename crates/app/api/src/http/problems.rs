@@ -17,13 +17,13 @@ use crate::{
     schema::{ClusterProblems, DeployNoted, encode},
 };
 
-/// Maximum length of a project's name, and of a commit.
+/// Maximum length in bytes of a project name or a Git commit ID.
 const IDENTIFIER_BYTES_MAX: usize = 255;
 /// Time window, in seconds, over which requests to newly deployed containers are counted.
 const CALLS_WINDOW_SECONDS: u64 = 60;
 const LISTING_FAILED_MESSAGE: &str = "Docker did not list the project's containers";
 
-/// Returns the reader of cluster-wide problems; `None` in `sidecar connect`, whose responses are
+/// Returns the collector of cluster-wide problems; `None` in `sidecar connect`, whose responses are
 /// then empty.
 fn problem_reader(api: &Api) -> Option<&ClusterProblemCollector> {
     api.member_commands().ok()?.problems.as_deref()
@@ -59,8 +59,8 @@ pub(super) async fn deploy_status(
     };
     if services.iter().any(|status| status.calls.is_some()) {
         let catalog = api.views_rx.borrow().catalog.clone();
-        // Even without a service filter, the summary lists the instances of every service that has
-        // errors.
+        // One unfiltered query is enough to find the failing new containers: the summary lists the
+        // instances of every service that has errors.
         let summary = api
             .traffic
             .summary(&catalog, TrafficQuery::new(CALLS_WINDOW_SECONDS, None))
@@ -91,7 +91,8 @@ pub(super) async fn record_deploy_event(
     apply_deploy_events(member, project, vec![RequestBody::read_json(head).await?]).await
 }
 
-/// Records a deploy by version 0.6.0, which sends only this one request and names no services.
+/// Records a deploy that a version 0.6.0 client reports. That version sends a single request per
+/// deploy, without the names of the services.
 pub(super) async fn record_legacy_deploy(
     member: &MemberCommands,
     project: &str,

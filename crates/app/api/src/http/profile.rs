@@ -10,7 +10,7 @@ use super::{
     response::{HandlerResult, body, reject},
 };
 
-/// Default length of a profile, in seconds, as in Go.
+/// Default duration of a CPU profile, in seconds; the same as in Go's `net/http/pprof`.
 const PROFILE_SECONDS_DEFAULT: u64 = 30;
 /// Maximum length of a profile, in seconds.
 const PROFILE_SECONDS_MAX: u64 = 120;
@@ -18,7 +18,7 @@ const PROFILE_SECONDS_MAX: u64 = 120;
 /// Lock that allows only one CPU profile at a time.
 pub type ProfilerLock = Arc<Mutex<()>>;
 
-/// Records a profile and returns it, which takes as long as the profile.
+/// Records a CPU profile for the requested number of seconds, and then responds with it.
 pub(super) async fn handle_profile(api: &Api, head: &Parts) -> HandlerResult {
     let Some(profiler) = &api.profiler else {
         let message = "the profiler is off; enable it with SIDECAR_PROFILER=true";

@@ -56,7 +56,8 @@ impl QueryParameters {
         }
     }
 
-    /// Returns a duration of at most `longest`; `None` if it is missing or empty.
+    /// Parses the parameter `name` as a duration of at most `longest`; `None` if it is missing or
+    /// empty. `expected` describes the valid values for the error message.
     pub(super) fn duration(
         &self,
         name: &str,

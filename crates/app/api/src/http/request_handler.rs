@@ -33,7 +33,8 @@ pub(super) struct RequestHandler {
 }
 
 impl RequestHandler {
-    /// `watchers_max` limits the concurrent watchers; other requests are not counted.
+    /// Creates the handler. `watchers_max` limits the number of concurrent streaming responses;
+    /// other requests do not count towards it.
     pub(super) fn new(api: Api, watchers_max: usize, shutdown: CancellationToken) -> Self {
         let document_cache = Arc::new(ResponseCache::new(api.views_rx.clone()));
         Self {

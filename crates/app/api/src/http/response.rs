@@ -22,7 +22,6 @@ pub(super) struct StreamingResponse;
 #[derive(Debug)]
 pub(super) struct Rejection(pub(super) StatusCode, pub(super) String);
 
-/// Result of a handler.
 pub(super) type HandlerResult<T = Response> = Result<T, Rejection>;
 
 /// Rejects a request.
@@ -96,8 +95,8 @@ fn header_values(head: &Parts, name: HeaderName) -> impl Iterator<Item = &str> {
     values.flat_map(|list| list.split(',')).map(str::trim)
 }
 
-/// Returns the entity tag of the gzipped body. It must differ, as a strong tag identifies exact
-/// bytes.
+/// Returns the entity tag of the gzipped body. It must differ from the plain body's `tag`, because
+/// a strong entity tag identifies exact bytes.
 fn gzip_etag(tag: &str) -> String {
     format!("{}-gzip\"", tag.trim_end_matches('"'))
 }

@@ -42,7 +42,8 @@ pub(super) enum CatalogBodyKind {
 }
 
 impl CatalogBodyKind {
-    /// Returns the kind of state document for the client of a request.
+    /// Chooses which form of the catalog state a request gets: `LocalState` for a client on this
+    /// host, and `State` for a remote one.
     pub(super) fn state_for(head: &Parts) -> Self {
         match remote_client(head) {
             Some(_) => Self::State,
@@ -130,8 +131,8 @@ impl CachedBodies {
     /// Returns the response body for one service; `None` if it has no instances.
     pub(super) fn service_body(&self, form: ServiceBodyKind, name: &str) -> Option<Bytes> {
         let services = self.instances_of_service(name)?;
-        // The cache holds at most one entry per service and form: names without instances have
-        // returned above.
+        // Clients cannot grow this cache with made-up names: the function has already returned for
+        // a name without instances. So there is at most one entry per service and body kind.
         let of_services = || sys::lock(&self.of_services);
         let key = (form, name.to_owned());
         if let Some(document) = of_services().get(&key) {

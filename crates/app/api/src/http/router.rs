@@ -1,6 +1,7 @@
-//! Request router: maps a method and a path to an endpoint. No I/O. The recorded responses of Go
-//! Sidecar define its behaviour, including quirks: below `/api/`, an unknown single segment is
-//! treated as a known path with a wrong method.
+//! Request router: maps a method and a path to an endpoint. No I/O.
+//!
+//! It reproduces responses recorded from Go Sidecar, including their quirks. For example, an
+//! unknown path `/api/NAME` is treated like a known path that was requested with the wrong method.
 
 use axum::http::Method;
 use data_encoding::HEXLOWER_PERMISSIVE;
@@ -37,12 +38,14 @@ pub(super) enum ApiEndpoint {
     Preflight,
     /// A known resource with an unsupported file extension.
     UnknownExtension {
-        /// Whether the error response gets CORS headers, as the resource's `.json` form does.
+        /// Whether the error response gets CORS headers. It does if the same resource with the
+        /// extension `.json` has them.
         cross_origin: bool,
     },
     /// A request below `/api/v2`.
     V2(V2Endpoint),
-    /// Envoy's v1 API: the instances of a service at a ServicePort, expected as `NAME:PORT`.
+    /// Envoy's v1 API: the instances of a service at one service port. Holds the path segment,
+    /// which should have the form `NAME:PORT`.
     EnvoyRegistration(String),
     /// Envoy's v1 API: all services at their ServicePorts.
     EnvoyClusters,
@@ -119,7 +122,8 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         return Err(RouteError::Moved(clean));
     }
     let get = |target| check_method(&[Method::GET], method, target);
-    // Paths that Go Sidecar does not have, and those of its file server, also accept HEAD.
+    // `read` accepts HEAD as well as GET. It is used for the static files, as in Go Sidecar, and
+    // for the paths that Go Sidecar does not have.
     let read = |target| check_method(&[Method::GET, Method::HEAD], method, target);
     let post = |command| check_method(&[Method::POST], method, ApiEndpoint::Command(command));
     let decode = |segment| percent_decode(segment).ok_or(RouteError::NotFound);
@@ -253,7 +257,8 @@ fn percent_decode(segment: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// Returns the path without empty, `.` and `..` segments, if it has any.
+/// Returns the path with its empty, `.` and `..` segments resolved; `None` if the path is already
+/// canonical.
 fn canonical_path(segments: &[&str]) -> Option<String> {
     let (last, inner) = segments.split_last()?;
     let unclean = |segment: &str| matches!(segment, "." | "..");

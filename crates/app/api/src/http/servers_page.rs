@@ -63,7 +63,8 @@ fn push_escaped_line(out: &mut String, text: std::fmt::Arguments<'_>) {
     out.push('\n');
 }
 
-/// Returns the age in the largest unit that is exceeded. Both times are rounded to seconds first.
+/// Formats the time since `when`, such as `1.5 hours ago`, in the largest unit of which more than
+/// one has passed. Both times are rounded to seconds first.
 fn format_age(when: Timestamp, now: Timestamp) -> String {
     const NANOS_PER_SECOND: i128 = 1_000_000_000;
     const AGE_UNITS: [(u32, &str); 4] = [

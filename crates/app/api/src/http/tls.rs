@@ -131,7 +131,8 @@ impl CertificateReloader {
 /// Loads the certificate and key.
 ///
 /// # Errors
-/// Names the invalid file and the reason. Contains no part of a key.
+/// Returns a message that names the invalid file and the reason. It never contains any part of a
+/// key.
 fn load(files: &TlsFiles) -> Result<ServerConfig, String> {
     let (certificate, key) = (&files.certificate, &files.key);
     let chain = read_pem_file(certificate, pem::parse_certificates)?;

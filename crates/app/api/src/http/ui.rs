@@ -160,7 +160,7 @@ files! {
     "traffic.js" SCRIPT_CONTENT_TYPE,
 }
 
-/// Returns the HTML document.
+/// Returns the web UI's HTML page.
 pub(super) fn index_file() -> &'static StaticFile {
     &FILES[0]
 }

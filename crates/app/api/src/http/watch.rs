@@ -21,12 +21,14 @@ pub(super) struct CatalogWatchStream {
     kind: CatalogBodyKind,
     document_cache: Arc<ResponseCache>,
     views_rx: watch::Receiver<Arc<View>>,
-    /// Change count of the last document sent.
+    /// The catalog's change counter in the last document that was sent; `None` before the first
+    /// one.
     sent: Option<u64>,
 }
 
 impl CatalogWatchStream {
-    /// `by_service=false` in the query selects the whole state.
+    /// Creates the stream for a request. It sends the whole catalog state if the query has
+    /// `by_service=false`, and otherwise the services by name.
     pub(super) fn new(head: &Parts, document_cache: &Arc<ResponseCache>) -> Self {
         let query = head.uri.query().unwrap_or_default();
         Self {

@@ -81,8 +81,8 @@ pub struct Expulsion {
 /// Result of a request to join a cluster with a join line.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Joined {
-    /// Whether the agent has stored the join line and restarts with it. False if it was already a
-    /// member.
+    /// True if the agent has stored the join line and is restarting to use it. False if the host
+    /// was already a member of that cluster.
     pub restarts: bool,
     /// Whether the agent expects other members after the restart. False for the first host of a
     /// cluster.

@@ -70,9 +70,9 @@ pub struct Plane {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Local {
-    /// Whether the response is redacted, because the client is remote and has no token. It then
-    /// omits all `remarks`, and the arguments, notices, output and problem details of health
-    /// checks. Missing if false.
+    /// Whether the response is redacted, because the client is remote and has no token. A redacted
+    /// response omits the discovery warnings (`remarks`), and the arguments, notices, output and
+    /// problem details of health checks. Missing if false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub concealed: bool,
     /// Current problems, failures first.
@@ -136,11 +136,12 @@ pub struct Permissions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CommandAccess {
-    /// Always: the client is on the agent's host.
+    /// Commands are always accepted, because the client is on the agent's host.
     Allowed,
-    /// Only if the request has a token.
+    /// Commands are accepted only with an API token.
     NeedToken,
-    /// Never: the client is elsewhere, and the agent has no token.
+    /// Commands are never accepted, because the client is on another host and the agent has no API
+    /// token configured.
     LocalOnly,
 }
 

@@ -59,7 +59,8 @@ impl Condition {
         expected: &ConditionContext<'_>,
         has_failing_calls: bool,
     ) -> Self {
-        // A container without labels has the name of its image, and no port for clients.
+        // Tell labelled containers from unlabelled ones: without Sidecar labels, a container's
+        // service is named after its image and has no service port.
         let is_labelled = |record: &&Arc<Service>| {
             let mut ports = record.port_list().iter();
             record.name != record.image || ports.any(|port| port.service_port > 0)
@@ -85,8 +86,8 @@ impl Condition {
 }
 
 impl ServiceSummary {
-    /// Returns the service's condition. Agents before 0.5.0 send none, so it is derived, taking
-    /// ports as the sign of a labelled service.
+    /// Returns the service's condition. Agents before 0.5.0 do not send one, so it is then derived
+    /// from the instance counts, assuming that a service with ports has Sidecar labels.
     pub fn condition(&self) -> Condition {
         let has_ports = !(self.service_ports.is_empty() && self.named_ports.is_empty());
         self.condition

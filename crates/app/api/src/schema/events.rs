@@ -72,7 +72,8 @@ pub struct AgentEvent {
     pub status: AgentStatus,
 }
 
-/// Traffic of this host's data plane, as counters since its start. The difference of two values gives a rate.
+/// Traffic counters of this host's data plane, totalled since it started. To get a rate, take the
+/// difference between two events.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Traffic {
     pub at: Timestamp,
@@ -105,7 +106,8 @@ pub struct History {
     pub since: Timestamp,
     /// Agents that responded.
     pub hosts: Vec<String>,
-    /// Members that did not respond: they are unreachable, or are not agents of this version.
+    /// Members that did not respond, because they are unreachable or their software does not
+    /// support the query.
     pub unanswered: Vec<String>,
     pub events: Vec<ClusterEvent>,
     /// The events of the kind `home` (a change of the host that holds a service's data), by

@@ -11,7 +11,8 @@ use super::{Mode, RouteObstacle, Transport};
 #[derive(Debug, Clone, Serialize, JsonSchema)]
 #[serde(rename = "Routes")]
 pub struct ServedRoutes {
-    /// Number of catalog changes that the routes reflect at least.
+    /// Catalog version (number of changes) that the routes include. They may also include later
+    /// changes.
     pub version: u64,
     /// IP address at which this host serves the service ports.
     pub bind_ip: Option<IpAddr>,
@@ -48,8 +49,8 @@ pub struct Route {
     /// none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub reserve: Vec<Endpoint>,
-    /// Instances on hosts that have just stopped responding. Clients or sticky sessions wait for
-    /// them. Missing if there are none.
+    /// Instances on hosts that have just stopped responding, and that clients or sticky sessions
+    /// are still waiting for. Missing if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub silent: Vec<Endpoint>,
     /// Whether the route has private ports or tunnels. The built-in proxy then serves it, whichever
@@ -90,13 +91,13 @@ pub struct Endpoint {
     pub weight: u8,
 }
 
-/// An instance that is left out of a route. Either it is alive, or its port or mode conflicts with
-/// that of other instances.
+/// An instance that is left out of a route. It is listed only if it is alive, or if its port or
+/// mode conflicts with that of other instances.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Exclusion {
-    /// The ServicePort of the route; 0 for the ports at which the instance's Compose project
-    /// reaches it by name.
+    /// The service port of the route. It is 0 for a route by Compose service name, which has no
+    /// service port.
     pub service_port: u16,
     /// Protocol of the route: `tcp` or `udp`.
     pub protocol: Transport,
@@ -211,7 +212,8 @@ pub struct ProxyEndpoint {
     pub requests: Option<Requests>,
 }
 
-/// The requests to an endpoint. A quantile is the upper bound of the bucket that contains it.
+/// Statistics of the requests to an endpoint. Latency quantiles are approximate: each is the upper
+/// bound of the histogram bucket that contains it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Requests {

@@ -17,7 +17,8 @@ pub struct Counts {
     pub unknown: u64,
     pub draining: u64,
     pub tombstone: u64,
-    /// The part of the `tombstone` count whose host is dead. These instances were not removed.
+    /// Number of instances on dead hosts. They are included in `tombstone`, although they were not
+    /// removed.
     pub down: u64,
 }
 
@@ -75,7 +76,7 @@ impl Counts {
         counts
     }
 
-    /// Counts one more instance of a snapshot.
+    /// Adds one instance from `snapshot` to the counts.
     pub(crate) fn add(&mut self, snapshot: &Snapshot, instance: &Service) {
         *match instance.status {
             Status::Alive => &mut self.alive,
@@ -159,7 +160,8 @@ pub struct ServiceSummary {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub tcp_hosts: BTreeSet<String>,
     pub service_ports: BTreeSet<u16>,
-    /// Ports at which the other services of its project reach it; missing if there are none.
+    /// Ports at which the other services of its Compose project reach this service by name; missing
+    /// if there are none.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub named_ports: BTreeSet<u16>,
     /// Proxy mode of the service; instances with a different mode are not routed.

@@ -25,7 +25,7 @@ impl Cookies {
         let hostname: String = hostname.chars().filter(fits).collect();
         // Cannot fail: both timestamp types have the same range.
         let now = jiff::Timestamp::from_nanosecond(now.as_unix_nanos()).unwrap_or_default();
-        // A time as Go prints it, quoted because it contains spaces.
+        // The value contains the time in Go's format. It is quoted because that format has spaces.
         let value = format!("\"{hostname}-{}\"", gotemplate::Time::utc(now));
         Self(vec![(SESSION_COOKIE.to_owned(), value)])
     }

@@ -49,7 +49,8 @@ pub(super) struct WebhookWorker {
     changes: Cursor<Change>,
     cookies: Cookies,
     status: ListenerStatus,
-    /// `LastChanged` of the last state sent, whether it was accepted or not; initially the epoch.
+    /// The `LastChanged` time of the last catalog state that was sent, whether or not the listener
+    /// accepted it; initially the Unix epoch.
     sent: Timestamp,
     /// Rate-limits the log warning about missed changes.
     lag: RepeatedFailure,
@@ -60,7 +61,8 @@ impl Drop for WebhookWorker {
     fn drop(&mut self) {
         let url = &self.status.url;
         self.settings.status_tx.send_modify(|all| {
-            // The name may already belong to a listener with another URL.
+            // Remove the status only if it is this worker's: a new listener with another URL may
+            // already have taken the name.
             if all.get(&self.name).is_some_and(|other| other.url == *url) {
                 all.remove(&self.name);
             }
@@ -69,7 +71,7 @@ impl Drop for WebhookWorker {
 }
 
 impl WebhookWorker {
-    /// Subscribes to the changes from now on.
+    /// Creates the worker for a listener. It receives the changes made from now on.
     pub(super) fn new(name: &str, url: &str, settings: &Arc<WebhookSettings>) -> Self {
         let status = ListenerStatus::new(url);
         info!(
@@ -134,7 +136,7 @@ impl WebhookWorker {
         self.publish_status();
     }
 
-    /// Returns the latest of the changes that have arrived meanwhile.
+    /// Consumes all pending changes and returns the newest one, which supersedes the others.
     fn take_newest_change(&mut self) -> Option<Change> {
         let mut newest = None;
         while let Some(next) = self.changes.try_next() {

@@ -49,7 +49,7 @@ pub struct ListenerStatus {
     pub delivered: u64,
     /// Number of failed requests.
     pub failed: u64,
-    /// Number of events replaced by later ones before they were accepted.
+    /// Number of events that a later event replaced before the listener had accepted them.
     pub merged: u64,
     /// Reason why the last request failed; `None` if it succeeded.
     pub trouble: Option<String>,
@@ -79,7 +79,7 @@ pub struct WebhookSettings {
     pub views_rx: watch::Receiver<Arc<View>>,
     /// HTTP client for the requests.
     pub client: HttpClient,
-    /// Destination of the status of each webhook, by name.
+    /// Channel on which each webhook's status is published, by name.
     pub status_tx: watch::Sender<BTreeMap<String, ListenerStatus>>,
 }
 
@@ -92,7 +92,7 @@ pub struct WebhookDispatcher {
 }
 
 impl WebhookDispatcher {
-    /// Starts the listeners of the settings. They receive every change from now on.
+    /// Starts a worker for each listener URL in `settings`. They receive every change from now on.
     pub fn start(settings: WebhookSettings) -> Self {
         let mut fixed = WebhookUrls::new();
         for url in &settings.urls {

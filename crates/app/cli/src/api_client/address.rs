@@ -256,7 +256,8 @@ fn local_agent_address(
     Ok((own, agents))
 }
 
-/// Returns the address at which this host connects to a bound address.
+/// Returns the address at which a local client reaches a socket that is bound to `bound`. A
+/// wildcard address becomes loopback.
 pub(crate) fn connect_address(bound: SocketAddr) -> SocketAddr {
     let ip: IpAddr = match bound.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

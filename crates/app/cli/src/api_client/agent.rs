@@ -315,7 +315,7 @@ impl AgentClient {
     }
 }
 
-/// Returns a path with the parameters that have a value.
+/// Appends a query string to `path`, leaving out the parameters whose value is `None`.
 pub(super) fn with_query(path: &str, query: &[(&str, Option<&str>)]) -> String {
     let mut url = path.to_owned();
     for (name, value) in query {
@@ -331,7 +331,7 @@ fn error_message(document: &str) -> Option<String> {
     Some(printable(value.get("message")?.as_str()?))
 }
 
-/// Reads the certificates of a PEM file, at least one.
+/// Reads the certificates from a PEM file. Fails if it has none.
 fn read_certificates(path: &std::path::Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = user_file::read_pem(path, CERTIFICATES_BYTES_MAX);
     let text = text.map_err(|error| error.to_string())?;

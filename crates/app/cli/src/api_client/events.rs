@@ -11,8 +11,8 @@ use net::http_client::StreamingResponse;
 /// Read timeout of the event stream, after which the connection counts as lost: three heartbeat
 /// intervals of 15 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
-/// Maximum length of an event in bytes, ten times that of a list of 10,000 hosts. A longer event
-/// causes an error without waiting for its end.
+/// Maximum length of an event in bytes: ten times the size of an event that lists 10,000 hosts. A
+/// longer event is an error as soon as it exceeds this limit.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// One server-sent event.
@@ -38,8 +38,8 @@ impl Subscription {
         Self { response, events }
     }
 
-    /// Returns the events that the next bytes complete, or the reason why the stream has ended.
-    /// Cancel safe.
+    /// Reads more of the stream, and returns the events that are now complete. The error says why
+    /// the stream has ended. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Vec<ServerSentEvent>, String> {
         match tokio::time::timeout(IDLE_TIMEOUT, self.response.next()).await {
             Ok(Ok(Some(piece))) => self.events.feed(&piece).map_err(|error| error.to_string()),
@@ -97,7 +97,8 @@ impl EventParser {
                 }
                 self.pending.data.push_str(value);
             }
-            // A comment, which serves as a heartbeat, or a field of a newer version.
+            // Ignore SSE comment lines, which serve as heartbeats, and fields that only a newer
+            // agent sends.
             _ => {}
         }
         None

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 /// The retry policy for a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RetryPolicy {
-    /// How long to keep retrying. An attempt that is still running then is not cancelled.
+    /// How long to keep retrying. An attempt that is running when this time is up is not cancelled.
     pub(crate) within: Duration,
     /// Delay between two attempts.
     pub(crate) interval: Duration,

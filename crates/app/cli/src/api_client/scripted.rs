@@ -10,7 +10,8 @@ use tokio::{
 
 use super::{address::Connection, agent::AgentClient};
 
-/// Scripted responses by path, without the query, and one for all other paths.
+/// The responses of the mock agent: one for each scripted path (ignoring the query string), and a
+/// default for all other paths.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ResponseScript {
     by_path: BTreeMap<String, String>,
@@ -60,8 +61,9 @@ pub(crate) fn connection_flags_for(agent: &AgentClient) -> Connection {
     connection
 }
 
-/// Starts the server. Returns a client for it, and the heads of the requests that it receives. For
-/// other paths it responds like an agent that does not know the instance.
+/// Starts a mock agent. Returns a client for it, and a channel with the head of each request that
+/// it receives. For paths that the script does not cover, it responds like an agent that does not
+/// know the requested instance.
 pub(crate) async fn start_mock_agent(
     script: ResponseScript,
 ) -> (AgentClient, mpsc::UnboundedReceiver<String>) {

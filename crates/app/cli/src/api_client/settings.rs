@@ -58,7 +58,8 @@ impl AgentSettings {
                 variables.insert(name.clone(), setting.value.clone());
             }
         }
-        // The default node name is the name of the agent's host.
+        // Use the agent's node name as the host name, since the node name defaults to the name of
+        // the agent's host.
         let hostname = self.value("SIDECAR_NODE_NAME").unwrap_or_default();
         let mut config =
             Config::resolve_for(ResolvePurpose::Keyless, &Flags::new(), &variables, hostname)?;
@@ -124,7 +125,8 @@ pub(crate) struct LocalAgent {
 }
 
 impl LocalAgent {
-    /// Returns `None` if no agent responds, or an older one that does not publish its settings.
+    /// Finds this host's agent and fetches its settings. Returns `None` if no agent responds, or if
+    /// it is too old to publish its settings.
     pub(crate) async fn find() -> Option<Self> {
         let agents = api_beacon::published_addresses();
         let mut variables = environment();
@@ -142,9 +144,9 @@ impl LocalAgent {
         })
     }
 
-    /// Returns the configuration of this process. Default directories are taken from the running
-    /// agent, which may run as another user. The exception is a configuration with another gossip
-    /// port, which is meant for a second agent.
+    /// Returns the configuration of this process, but with the default directories of the running
+    /// agent, which may run as another user. A configuration with a different gossip port keeps its
+    /// own defaults, because it is meant for a second agent.
     pub(crate) fn resolve_config(&self, flags: &AgentFlags) -> Result<Config, Vec<ConfigError>> {
         let config = flags
             .resolve_with_directories(ResolvePurpose::Agent, &self.settings.user_directories());

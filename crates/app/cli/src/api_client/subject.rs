@@ -46,7 +46,8 @@ impl<'a> ResolvedArgument<'a> {
 
     /// Returns the container that the argument selects, unless it selects a service.
     pub(crate) fn container(&self) -> Option<&Container> {
-        // The service of a container that has just started may not be announced yet.
+        // Also compare the container's service name, because a container that has just started may
+        // have no announced instance yet.
         let is_service =
             |container: &Container| self.named.instances > 0 || container.service == self.word;
         self.container_with_name()
@@ -71,7 +72,8 @@ impl<'a> ResolvedArgument<'a> {
             && self.container_with_name().is_none()
     }
 
-    /// Returns a service name, or an instance ID or a prefix of one.
+    /// Returns the text by which the API selects the instances: a service name, an instance ID, or
+    /// an ID prefix.
     pub(crate) fn selector(&self) -> &str {
         match self.container() {
             Some(container) => &container.id,

@@ -34,8 +34,8 @@ pub async fn print_config(
     let has_failed = findings.iter().any(|finding| finding.state == Mark::Failed);
     let agent = LocalAgent::find().await;
     let outcome = match &service {
-        // An ignored join line is not an invalid value, but fail anyway: the agent would not join
-        // its cluster.
+        // Fail even if every value is valid, as when the agent would ignore the join line in the
+        // settings and so would not join its cluster.
         Some(service) if has_failed => service.resolve_config().and(Err(Vec::new())),
         Some(service) => service.resolve_config(),
         None => agent

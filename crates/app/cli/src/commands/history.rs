@@ -89,8 +89,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
 }
 
-/// Merges `others` into `events` in time order, skipping duplicates: a host's events are returned
-/// with each of its services.
+/// Merges `others` into `events` in time order, skipping duplicates. Duplicates occur because the
+/// history of each service also includes the events of its hosts.
 fn merge_events(events: &mut Vec<ClusterEvent>, mut others: Vec<ClusterEvent>) {
     others.retain(|other| events.iter().all(|known| known.event != other.event));
     for other in others {

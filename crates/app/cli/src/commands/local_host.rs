@@ -210,8 +210,8 @@ impl MemberAgent for Connection {
 
     async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error> {
         let agent = AgentClient::from_connection(self)?;
-        // The traffic statistics cover only the last minute; `called_ports` covers the whole life
-        // of a running container.
+        // Check two sources. The traffic statistics cover only the last minute, whereas
+        // `called_ports` covers the container's whole life, but only while it runs.
         let traffic = agent.recent_traffic(service).await?.services;
         let mut instances = traffic.iter().flat_map(|service| &service.instances);
         let has_answered = instances.any(|calls| calls.id == id && calls.total > calls.errors);

@@ -102,8 +102,8 @@ fn last_heard_text(host: &Host, now: &str) -> String {
     }
 }
 
-/// Returns the TROUBLE cell: instances that are down, or failing traffic, which the other counts do
-/// not show.
+/// Returns a host's cell in the TROUBLE column, which shows what the other columns do not: the
+/// number of instances that are down, or else the services whose calls fail on that host.
 fn problem_cell(host: &Host, failing: &FailingTraffic) -> String {
     match host.instances.down {
         0 => failing.describe_host(&host.name).unwrap_or_default(),

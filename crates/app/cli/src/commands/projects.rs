@@ -1,5 +1,5 @@
-//! Helpers for Compose projects: selecting services by an argument, and the hint about mode http.
-//! No I/O.
+//! Helpers for Compose projects: selecting services by a command-line argument, and suggesting the
+//! proxy's `http` mode. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use problem::{Problem, shell_quote};
 use crate::terminal::text::abbreviated_list;
 
 /// Usual ports of servers that do not speak HTTP: SMTP, DNS, LDAP, SQL Server, MQTT, MySQL, NATS,
-/// PostgreSQL, AMQP, Redis, PgBouncer, Kafka, memcached and MongoDB. The mode http would cut off
-/// their clients.
+/// PostgreSQL, AMQP, Redis, PgBouncer, Kafka, memcached and MongoDB. Proxying them in `http` mode
+/// would break their clients.
 const NON_HTTP_PORTS: [u16; 14] = [
     25, 53, 389, 1433, 1883, 3306, 4222, 5432, 5672, 6379, 6432, 9092, 11211, 27017,
 ];
@@ -41,14 +41,15 @@ pub(super) fn select_services<'a>(word: &str, services: &'a [ServiceSummary]) ->
         .unwrap_or_default()
 }
 
-/// Names the hosts that run a service in mode tcp while the others use mode http.
+/// Returns a note that names the hosts which run a service in `tcp` mode while other hosts run it
+/// in `http` mode.
 pub(super) fn missing_http_note(service: &ServiceSummary) -> Option<String> {
     let hosts = Vec::from_iter(service.tcp_hosts.iter().cloned());
     (!hosts.is_empty()).then(|| format!("--http is missing on {}", abbreviated_list(&hosts)))
 }
 
-/// Returns a hint to enable mode http for each project that has displayed services in mode tcp
-/// which may speak HTTP.
+/// Returns one hint per project to switch to `http` mode, if the project has services in `tcp` mode
+/// that may speak HTTP. Only services that pass `is_shown` are considered.
 pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool) -> Vec<Problem> {
     let mut by_project = BTreeMap::<_, Vec<_>>::new();
     for service in all
@@ -68,8 +69,9 @@ pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool
         let listed = abbreviated_list(&Vec::from_iter(
             services.iter().map(|(name, _)| name.to_string()),
         ));
-        // With several services, only the operator knows which speak HTTP, unless some hosts
-        // already use that mode.
+        // Name a service in the suggested command only if it is the only candidate, or if some
+        // hosts already run it in `http` mode. Otherwise only the operator knows which services
+        // speak HTTP.
         let mixed = services
             .iter()
             .find(|(_, service)| !service.tcp_hosts.is_empty());

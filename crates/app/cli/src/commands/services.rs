@@ -74,7 +74,8 @@ impl Status {
         }
     }
 
-    /// Whether this filter matches an instance that the API lists for [`Self::api_status`].
+    /// Whether an instance that the API returned for [`Self::api_status`] matches this filter. Only
+    /// `Down` is narrower than its API status.
     fn includes(self, instance: &Instance) -> bool {
         self != Self::Down || instance.down
     }
@@ -154,8 +155,8 @@ impl ListingPrinter<'_> {
         }
     }
 
-    /// Prints the instances of a `service`, or of those with these `names`. Returns whether there
-    /// are any.
+    /// Prints the instances that match the options, limited to one `service` or to the services in
+    /// `names` if given. Returns whether any matched.
     async fn print_instances(
         &mut self,
         service: Option<&str>,
@@ -293,8 +294,8 @@ impl ListingPrinter<'_> {
     }
 }
 
-/// Warns about services of the listed projects that this host needs, but that are missing from the
-/// table.
+/// Warns about services that this host needs but that are missing from the table, if they belong to
+/// one of the listed projects.
 async fn warn_missing_services(agent: &AgentClient, listed: &[&ServiceSummary]) {
     if listed.iter().all(|service| service.project.is_none()) {
         return;
@@ -313,7 +314,8 @@ async fn warn_missing_services(agent: &AgentClient, listed: &[&ServiceSummary]) 
     }
 }
 
-/// Tells the user which of the services of these removed instances are down.
+/// Prints a warning for each service that is down and that one of these removed `instances`
+/// belonged to.
 async fn warn_down_services(agent: &AgentClient, instances: &[&Instance]) -> Result<(), Error> {
     let Services { services, .. } = agent.services().await?;
     for service in services.iter().filter(|service| service.is_down()) {
@@ -506,8 +508,8 @@ fn instances_table(
 }
 
 /// Formats ports such as `10080→10.0.0.1:8300/tcp`: the service port, if there is one, and the
-/// instance's address. The marker for a private port is added without a space, because spaces
-/// separate the ports.
+/// instance's address. A private port gets a marker, which is appended without a space because
+/// spaces separate the ports.
 fn format_ports(ports: &[Port]) -> String {
     let ports = ports.iter().map(|port| {
         let claim = match port.service_port {

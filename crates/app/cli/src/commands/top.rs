@@ -31,8 +31,8 @@ use crate::{
 
 /// Delay after a failed request, and the minimum delay after a successful one.
 const REQUEST_DELAY_MIN: Duration = Duration::from_secs(1);
-/// Maximum number of projects that get a hint about mode http, so that the table keeps most of the
-/// screen.
+/// Maximum number of projects that get a hint to switch to `http` mode, so that the table keeps
+/// most of the screen.
 const PROJECT_HINTS_MAX: usize = 2;
 const SPARKLINE_BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
@@ -72,7 +72,7 @@ struct TrafficSnapshot {
     /// The services that are down. They are listed separately because their ports may be closed,
     /// and then they have no traffic to show.
     down: Vec<String>,
-    /// Hints to enable mode http.
+    /// Hints that suggest switching services to the proxy's `http` mode.
     hints: Vec<String>,
     /// A hint for the user, if the name on the command line matches no service or project.
     unknown: Option<String>,
@@ -317,7 +317,8 @@ fn traffic_table(summary: &TrafficSummary, sort: Column) -> Table {
     table
 }
 
-/// Draws a sparkline with one bar per two rates. Only a rate of zero has the lowest bar.
+/// Draws a sparkline in which each bar is the sum of two consecutive rates. The lowest bar is used
+/// only for zero.
 fn sparkline(rates: &[f64]) -> String {
     let sums = Vec::from_iter(rates.chunks(2).map(|pair| pair.iter().sum::<f64>()));
     let highest = sums.iter().copied().fold(f64::MIN_POSITIVE, f64::max);

@@ -116,8 +116,8 @@ async fn await_agent(agent: &AgentClient, timeout: Duration) -> Result<(), Error
     .await
 }
 
-/// Suggests the qualified service names that the user may mean. The wait still uses the exact name,
-/// whose service may be about to start.
+/// Prints the full `PROJECT/SERVICE` names that the user may have meant. The command still waits
+/// for the name as typed, because a service with that name may be about to start.
 async fn suggest_full_names(agent: &AgentClient, word: &str) {
     let Ok(Services { services, .. }) = agent.services().await else {
         return;

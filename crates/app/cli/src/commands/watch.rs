@@ -24,7 +24,7 @@ use crate::{
 
 /// First and longest delay between attempts to reconnect.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
-/// Message for the event `reset`.
+/// Message shown for a `reset` event, by which the agent says that this client has missed changes.
 const MISSED_CHANGES_MESSAGE: &str =
     "some changes are missing: the agent restarted, or there were too many at once";
 
@@ -106,8 +106,8 @@ impl Options {
 struct DownInstances(BTreeSet<(String, String)>);
 
 impl DownInstances {
-    /// Marks the change's instance as down if its host is dead. Returns whether it was down before,
-    /// which matters only if it was a tombstone.
+    /// Marks the changed instance as down if its host is dead. Returns whether the instance was
+    /// down before this change; that matters only if its previous status was `Tombstone`.
     async fn track_change(&mut self, change: &mut Change, agent: &AgentClient) -> bool {
         let instance = &mut change.instance;
         let key = (instance.hostname.clone(), instance.id.clone());
@@ -178,7 +178,8 @@ fn format_change(change: &Change, was_down: bool, output: &Output) -> String {
     let at = printable(&format_timestamp_millis(&change.at));
     let status = output.paint(colour, &status);
     let transition = format!("{previous} → {status}  {taken}");
-    // The widths are fixed, since later lines are not known yet.
+    // Use fixed column widths, because lines are printed as they arrive and later values are
+    // unknown.
     let line = format!("{at}  {name:20}  {id:14}  {host:16}  {transition}");
     match display_width(&line) <= output.width {
         true => line.trim_end().to_owned(),

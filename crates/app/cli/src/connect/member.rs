@@ -21,8 +21,8 @@ use crate::api_client::{
     agent::AgentClient,
 };
 
-/// Interval at which the agent is polled for services and routes. Changes of instances do not wait
-/// for it, as the agent's proxy applies those itself.
+/// Interval at which the agent is polled for services and routes. It does not delay changes of
+/// individual instances, because the agent's proxy applies those itself.
 const AGENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for an agent that has just started to have its routes.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(8);
@@ -38,7 +38,7 @@ pub(super) struct LocalMemberAgent {
 }
 
 impl LocalMemberAgent {
-    /// Returns `None` if no agent runs on this host.
+    /// Finds the agent of this host; `None` if none is running.
     pub(super) async fn find() -> Result<Option<Self>, Error> {
         let agent = AgentClient::from_connection(&Connection::default())?;
         if !agent.endpoint.is_this_host() {
@@ -87,8 +87,8 @@ impl LocalMemberAgent {
 
     async fn fetch_services(&self) -> Result<Vec<MemberService>, Error> {
         let overview = self.agent.overview().await?;
-        // An agent that has just started has no routes yet, while its proxy serves the earlier
-        // ones.
+        // Fail while the agent is still starting. It reports no routes yet, although its proxy
+        // still serves those of the previous agent.
         let mut awaited = overview.status.awaited.iter();
         if let Some(part) =
             awaited.find(|part| !["proxy", View::PENDING_CATALOG_SYNC].contains(&part.as_str()))
@@ -191,8 +191,8 @@ fn forwarded_scrape_port(
     })
 }
 
-/// Returns the ports of a service, without addresses. A port without a route is assumed to be TCP,
-/// because only routes include the protocol.
+/// Converts a service summary to a `MemberService`, whose ports have no addresses yet. A port
+/// without a route is assumed to be TCP, because only routes include the protocol.
 fn to_member_service(service: &ServiceSummary, routes: &Routes) -> MemberService {
     let mut ports = Vec::new();
     let kinds = [

@@ -81,8 +81,8 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         }
     };
     let end = connect(options, session, &mut stops, output).await;
-    // Shut the proxy down so that it resets its connections. Exiting would close them normally, as
-    // if their data were complete.
+    // Shut the proxy down so that it resets its open connections. If the process just exited, they
+    // would be closed normally, and clients would mistake truncated data for complete data.
     proxy_shutdown.cancel();
     let _ = proxy.await;
     logging::flush();
@@ -141,7 +141,8 @@ async fn connect(
         _ = stops.next() => return Ok(SessionEnd::Stopped(Exit::No)),
     };
     require_ports(&first.ports, options)?;
-    // With a program, print to standard error, since standard output belongs to the program.
+    // If a program is given after `--`, print to standard error, since standard output belongs to
+    // that program.
     let mut errors = Output::stderr();
     let output = if has_program { &mut errors } else { output };
     let (heading, _held) = match role {
@@ -189,7 +190,8 @@ fn local_proxy(
     )
 }
 
-/// Starts the proxy. Returns the session, and the task of its proxy.
+/// Starts a session on a host that is a cluster member. Returns the session, and the task that runs
+/// its local proxy.
 fn start_on_member(
     member: LocalMemberAgent,
     forwards: Vec<PortForward>,
@@ -205,7 +207,8 @@ fn start_on_member(
     (session, sys::task::spawn(planes.drive(plane)))
 }
 
-/// Starts the proxy and the recorder of its calls. Returns the session, and the task of its proxy.
+/// Starts a session as a guest, with a local proxy and a recorder for its traffic statistics.
+/// Returns the session, and the task that runs the proxy.
 fn start_guest(
     settings: GuestSettings,
     forwards: Vec<PortForward>,
@@ -268,13 +271,14 @@ fn rejection_error(refusal: Rejection) -> Error {
     Error::new(Exit::Refused, problem.run("sudo sidecar invite --guest"))
 }
 
-/// Fails if a port on the command line will not work without the user's action. With a program, a
-/// port that another process occupies is also a failure: the program would reach that process
-/// instead of the service.
+/// Fails if a port requested on the command line cannot work until the user does something. If a
+/// program is to be run (the command after `--`), also fails if another process occupies a port,
+/// because the program would reach that process instead of the service.
 fn require_ports(ports: &[GuestPort], options: &Options) -> Result<(), Error> {
     let has_program = !options.program.is_empty();
-    // Count a port as taken only if another process has it. If it went to another service of the
-    // cluster, the losing service is not served at that number on any host.
+    // Count a port as taken only if another process occupies it. If two services of the cluster
+    // want the same port number, the one that loses is not served at that number on any host, so
+    // that conflict does not count.
     let is_foreign = |port: &GuestPort| {
         let mut same = ports
             .iter()

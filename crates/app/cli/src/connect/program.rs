@@ -76,8 +76,8 @@ async fn run_forwarding_signals(
         .args(&words[1..])
         .env_remove(TOKEN_ENV_VAR)
         .spawn()?;
-    // Install this handler only after the spawn, so that the program inherits the effect of
-    // `nohup`.
+    // Handle SIGHUP only after the spawn, so that under `nohup` the program inherits the ignored
+    // signal.
     let mut hangup = signal(SignalKind::hangup())?;
     let has_terminal = File::open("/dev/tty").is_ok();
     loop {
@@ -86,8 +86,8 @@ async fn run_forwarding_signals(
             signal = stops.next() => signal,
             _ = hangup.recv() => Signal::HUP,
         };
-        // The terminal has already sent Ctrl-C to the program. A second SIGINT would kill a client
-        // that is cancelling a query.
+        // Do not forward SIGINT if there is a terminal, which has already sent it to the program. A
+        // second SIGINT would kill a program such as a database client that is cancelling a query.
         let is_from_terminal = has_terminal && signal == Signal::INT;
         let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
         if let Some(pid) = pid.filter(|_| !is_from_terminal) {

@@ -47,16 +47,16 @@ pub(super) struct LockedDirectory {
 }
 
 impl GuestSettings {
-    /// Whether `SIDECAR_JOIN` is set for a guest. A host's join line does not count, because that
-    /// is what an agent's container has in its environment.
+    /// Whether `SIDECAR_JOIN` holds a guest's invitation. A join line for a host does not count,
+    /// because an agent's container has one in its environment.
     pub(super) fn is_guest_join_line_set() -> bool {
         let all = environment();
         all.get(TOKEN_ENV_VAR)
             .is_some_and(|text| !text.is_empty() && JoinToken::parse(text).is_err())
     }
 
-    /// Reads the settings from the environment. With `has_program`, the default log level is `warn`
-    /// instead of `info`.
+    /// Reads the settings from the environment. `has_program` says that a command follows `--`; the
+    /// default log level is then `warn` instead of `info`.
     pub(super) fn from_environment(has_program: bool) -> Result<Self, Error> {
         let all = environment();
         let remedy = "run `sudo sidecar invite --guest` on a cluster member, and set SIDECAR_JOIN on this \

@@ -20,8 +20,8 @@ use problem::{Error, Exit, Problem, shell_quote};
 use routes::PortKey;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Timeout for the proxy to accept the socket. The proxy may start only with the first service of a
-/// project.
+/// Timeout for the agent's proxy to accept the socket. The proxy may not be running yet, as it may
+/// start only once a project has its first service.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to reach a proxy. Clients wait in the listen backlog meanwhile.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -132,7 +132,7 @@ impl SharedSocket {
         Ok(channel)
     }
 
-    /// Hands the socket to each later proxy process, forever.
+    /// Hands the socket over again each time the proxy process is replaced. Never returns.
     async fn hand_to_later_proxies(self, mut channel: StandInChannel) {
         loop {
             while let Ok((message, _)) = channel.receive().await {

@@ -30,7 +30,8 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 pub(crate) enum ServiceRole {
     /// The service is the running agent.
     Running,
-    /// No agent is running, and the shell has no settings for one, so the user means the service.
+    /// No agent is running, and the shell has no agent settings, so the user means the systemd
+    /// service.
     NextToStart,
     /// No agent is running, and the shell has settings, so the user is about to start an agent by
     /// hand.
@@ -43,7 +44,7 @@ pub(crate) enum ServiceRole {
 #[derive(Debug)]
 pub(crate) struct PackagedService {
     pub(crate) role: ServiceRole,
-    /// Whether the shell has no settings, so that those of the service take their place.
+    /// Whether commands use the systemd service's settings, because the user's shell sets none.
     replaces_shell: bool,
     is_failing: bool,
     /// The service's settings, or the problem if one of its files cannot be read.
@@ -53,8 +54,9 @@ pub(crate) struct PackagedService {
 }
 
 impl PackagedService {
-    /// Inspects the service. Returns `None` on a host without the settings file, or with a unit
-    /// that reads no file. `has_answered` says that the command has reached an agent.
+    /// Inspects the systemd service. Returns `None` if this host has no settings file, or if the
+    /// unit reads no environment file. `has_answered` is true if an agent has already responded to
+    /// this command.
     pub(crate) async fn find(flags: &AgentFlags, has_answered: bool) -> Option<Self> {
         Path::new(SETTINGS_FILE).exists().then_some(())?;
         let unit = SystemdUnit::load().await;
@@ -81,12 +83,14 @@ impl PackagedService {
         })
     }
 
-    /// Whether a command is about the settings of the service, and not those of its shell.
+    /// Whether commands should use the systemd service's settings instead of the shell's
+    /// environment.
     pub(crate) fn replaces_shell(&self) -> bool {
         self.replaces_shell
     }
 
-    /// Returns the configuration of the service. An unreadable file gives an empty list of errors.
+    /// Returns the configuration of the systemd service. If its settings file cannot be read, fails
+    /// with an empty list of errors.
     pub(crate) fn resolve_config(&self) -> Result<Config, Vec<ConfigError>> {
         match &self.settings {
             Ok(settings) => settings.resolve(&sys::hostname(), &keys::store::join_line_file::read),
@@ -150,7 +154,8 @@ impl PackagedService {
         self.findings("doctor").into_iter().map(excused).collect()
     }
 
-    /// Returns a note if the settings file does not apply to the agent in question.
+    /// Returns a note if the service's settings file does not apply to the agent that the user
+    /// means.
     fn settings_unused_note(&self) -> Option<Finding> {
         let whose = match self.role {
             ServiceRole::Running | ServiceRole::NextToStart => return None,

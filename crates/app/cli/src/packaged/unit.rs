@@ -39,7 +39,8 @@ pub(super) struct SystemdUnit {
 }
 
 impl SystemdUnit {
-    /// Queries systemd. If that fails, as for a user without D-Bus, the packaged unit is assumed.
+    /// Queries systemd for the unit's state. If that fails, as for a user without D-Bus, assumes
+    /// that the unit is as the package installed it.
     pub(super) async fn load() -> Self {
         let link = fs::symlink_metadata(INVOCATION_SYMLINK);
         let started = link.and_then(|link| link.modified()).ok();

@@ -16,7 +16,7 @@ use super::{
 /// even in a wider terminal.
 const ONE_LINE_COLUMNS_MAX: usize = 100;
 
-/// Formats a step as one item for [`Output::lines`]: `✗ port  result: cause → fix`.
+/// Formats a finding as one item for [`Output::lines`], in the form `✗ port  result: cause → fix`.
 pub(crate) fn format_finding(finding: &Finding, output: &Output) -> String {
     let label = format!(
         "{} {:<8}",

@@ -25,7 +25,8 @@ pub(crate) enum KeyDecoder {
     #[default]
     Idle,
     Escaped,
-    /// Within a sequence, with the first byte of its parameters.
+    /// Inside an escape sequence. Holds the first byte of the sequence's parameters, once it is
+    /// read.
     InSequence(Option<u8>),
 }
 

@@ -24,8 +24,9 @@ pub(crate) fn lines_max() -> usize {
     }
 }
 
-/// Replaces the live lines. They must be free of control characters, and narrower than the
-/// terminal: one that wraps cannot be erased.
+/// Replaces the live lines (the redrawn lines at the bottom of the terminal). The new lines must be
+/// free of control characters. They must also be narrower than the terminal, because a line that
+/// wraps cannot be erased.
 pub(crate) fn draw(lines: &[String]) {
     let mut drawn = lock(&LIVE_LINE_COUNT);
     overwrite_lines(drawn.unwrap_or_default(), lines);
@@ -54,8 +55,8 @@ fn overwrite_lines(count: usize, lines: &[String]) {
     if count == 0 && lines.is_empty() {
         return;
     }
-    // Each line is erased by itself. After an "erase to the end of the screen" in the top row, tmux
-    // would keep the lines in its history.
+    // Erase the lines one by one. If "erase to the end of the screen" is used in the top row, tmux
+    // keeps the erased lines in its scrollback history.
     let surplus = count.saturating_sub(lines.len());
     let up = "\u{1b}[A\u{1b}[2K".repeat(surplus) + &"\u{1b}[A".repeat(count - surplus);
     let text = String::from_iter(lines.iter().map(|line| format!("{line}\u{1b}[K\n")));

@@ -83,7 +83,7 @@ impl Output {
         }
     }
 
-    /// Returns a buffer that acts as a pipe.
+    /// Returns an output that collects its text in memory, formatted as for a pipe.
     #[cfg(test)]
     pub(crate) fn buffer() -> Self {
         Self {
@@ -110,8 +110,8 @@ impl Output {
         self.is_terminal() && std::env::var("TERM").as_deref() != Ok("dumb")
     }
 
-    /// Returns the text for an instance's status. A pipe gets the API's value, which scripts search
-    /// for.
+    /// Returns the text for an instance's status. A terminal gets the display name. A pipe gets the
+    /// value that the API uses, because scripts search for that.
     pub(crate) fn status_text<'a>(
         &self,
         status: &'a InstanceStatus,
@@ -142,10 +142,11 @@ impl Output {
         (!hosts.is_empty()).then(|| self.paint(colour, &format!("{label} {}", hosts.join(", "))))
     }
 
-    /// Writes items, wrapped to the terminal's width. They must already be sanitised.
+    /// Writes each item as a line, wrapped to the terminal's width. The items must already be free
+    /// of unwanted control characters.
     ///
     /// # Errors
-    /// If the output is closed or cannot be written, like all methods that write.
+    /// Like all methods that write, fails if the output is closed or cannot be written.
     pub fn lines<'a, T: AsRef<str> + ?Sized + 'a>(
         &mut self,
         items: impl IntoIterator<Item = &'a T>,
@@ -191,8 +192,8 @@ impl Output {
     }
 }
 
-/// Returns once the reader has closed the standard output. `poll` reports this for a pipe without a
-/// write.
+/// Returns once the reader of standard output has closed it. For a pipe, `poll` detects that
+/// without having to write anything.
 pub(crate) async fn stdout_closed() {
     let (stdout, at_once) = (io::stdout(), Timespec::default());
     let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
@@ -214,7 +215,8 @@ pub(crate) fn print_message(text: &str) {
 pub(crate) struct RecurringMessages(pub(crate) BTreeSet<String>);
 
 impl RecurringMessages {
-    /// Replaces the messages, and prints the new ones.
+    /// Sets the messages that currently apply, and prints those that did not apply at the last
+    /// call.
     pub(crate) fn set(&mut self, messages: impl IntoIterator<Item = String>) {
         let previous = std::mem::replace(&mut self.0, messages.into_iter().collect());
         self.0

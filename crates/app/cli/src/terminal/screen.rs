@@ -1,4 +1,4 @@
-//! The whole terminal, for a command that redraws it and reads single keys.
+//! Full-screen mode, for a command that redraws the whole terminal and reads single key presses.
 
 use std::io::{self, IsTerminal as _, Read as _};
 
@@ -48,7 +48,8 @@ pub(crate) struct Screen {
 }
 
 impl Screen {
-    /// Returns `None` unless input and output are a terminal that can move its cursor.
+    /// Switches the terminal to full-screen mode. Returns `None` unless input and output are a
+    /// terminal that can move its cursor.
     pub(crate) fn open() -> Option<Self> {
         if !io::stdout().is_terminal() || std::env::var("TERM").is_ok_and(|term| term == "dumb") {
             return None;
@@ -69,7 +70,8 @@ impl Screen {
         modes.special_codes[SpecialCodeIndex::VSUSP] = 0;
         tcsetattr(io::stdin(), OptionalActions::Now, &modes).ok()?;
         Output::stdout().write(ENTER_ALTERNATE_SCREEN).ok()?;
-        // Use a thread, not a blocking task: at shutdown the runtime would wait for one more key.
+        // Read keys on a plain thread, not in a blocking task. At shutdown, the runtime would wait
+        // for that task, and so for one more key press.
         std::thread::spawn(move || {
             let mut keyboard = KeyDecoder::default();
             let bytes = io::stdin().lock().bytes().map_while(Result::ok);
@@ -79,8 +81,8 @@ impl Screen {
         Some(screen)
     }
 
-    /// Shows the frame for the current width, from the row to which the user has scrolled. Its
-    /// lines must be printable.
+    /// Calls `frame` with the terminal's width, and draws the result at the current scroll
+    /// position. The frame's lines must be free of unwanted control characters.
     pub(crate) fn draw(&mut self, frame: impl FnOnce(usize) -> ScreenFrame) -> Result<(), Error> {
         let mut output = Output::stdout();
         let width = output.width;

@@ -13,8 +13,8 @@ use crate::{
     schema::{Admissions, AdmittedHost, Expulsion, Guest, GuestState, Invitation, InvitationState},
 };
 
-/// Returns a response with empty lists. Only `exclusion` is filled in, if this host lacks its
-/// cluster's keys.
+/// Returns the admissions response with all its lists empty. Only the field `exclusion` may be set:
+/// it says why this host does not have its cluster's keys.
 pub(super) fn admissions_without_lists(api: &Api) -> Admissions {
     let exclusion = match api.member_commands() {
         Ok(member) => {

@@ -69,7 +69,7 @@ pub struct EventLog {
     /// One journal per topic. Clients do not wait on this channel, as it would wake all of them at
     /// once.
     journals_tx: watch::Sender<[Journal<Bytes>; TOPIC_COUNT]>,
-    /// One channel per group of clients.
+    /// The channels that wake clients when there are new events, one for each group of clients.
     wakeups_tx: [watch::Sender<()>; WAKEUP_GROUP_COUNT],
     /// Number of clients that have subscribed since the agent started.
     pub(super) clients_tx: watch::Sender<usize>,
@@ -206,7 +206,7 @@ impl EventLog {
         })
     }
 
-    /// Returns the ID of a change.
+    /// Returns the ID of the change with this sequence number.
     fn change_id(&self, number: u64) -> String {
         format!("{}-{number}", self.epoch)
     }
@@ -266,7 +266,8 @@ impl EventLog {
     /// Wakes the client groups round-robin, each only if there are events since its last wake-up.
     async fn wake_clients(&self) {
         let mut journals_rx = [(); WAKEUP_GROUP_COUNT].map(|()| self.journals_tx.subscribe());
-        // Events may have been published before this task began.
+        // Mark each receiver as changed, because events may have been published before this task
+        // began.
         journals_rx
             .iter_mut()
             .for_each(watch::Receiver::mark_changed);

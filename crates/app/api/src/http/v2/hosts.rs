@@ -91,7 +91,7 @@ impl HostListSnapshot {
 }
 
 impl HostListCache {
-    /// Combines the members of gossip with the hosts of the catalog.
+    /// Creates the cache. Its list combines the gossip members with the hosts in the catalog.
     pub fn new(
         views_rx: watch::Receiver<Arc<View>>,
         members_rx: watch::Receiver<Arc<Vec<Member>>>,
@@ -234,9 +234,10 @@ fn build_host(name: &str, member: Option<&Member>, snapshot: &Snapshot) -> Host 
 /// Derives the state of a host that is not a gossip member and appears only in instance records.
 fn host_state_from_records(records: Option<&HostRecords>) -> HostState {
     match records {
-        // Other hosts announce its instances.
+        // The host runs no agent, but other hosts announce live instances on it.
         Some(records) if records.live_records().next().is_some() => HostState::Alive,
-        // All its tombstones were announced explicitly; none was inferred.
+        // The host counts as having left if it announced the removal of all its instances itself,
+        // and this agent inferred none.
         Some(records) if records.origin_records().count() == records.services().len() => {
             HostState::Left
         }

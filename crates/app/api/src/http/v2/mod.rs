@@ -175,7 +175,8 @@ impl RequestHandler {
                 &inventories::docker_identity(&self.api).await,
             ))),
             V2Endpoint::Admissions => {
-                // Unknown parameters are ignored here, for backward compatibility.
+                // Unlike most v2 endpoints, this one ignores unknown query parameters, for backward
+                // compatibility.
                 let document = match head.uri.query() {
                     Some("lists=false") => admissions::admissions_without_lists(&self.api),
                     _ => admissions::build(&self.api),
@@ -183,16 +184,19 @@ impl RequestHandler {
                 Ok(uncached_json(encode(&document)))
             }
             V2Endpoint::Routes => Ok(self.handle_routes(head)),
-            // No CORS header here: the health check output may contain the services' own responses.
+            // No CORS header: web pages of other origins must not read the health check output,
+            // which may contain the services' own responses.
             V2Endpoint::Local => {
-                // Unknown parameters are ignored here, for backward compatibility.
+                // Unlike most v2 endpoints, this one ignores unknown query parameters, for backward
+                // compatibility.
                 if head.uri.query() == Some("probe=true") {
                     self.api.local.calls.probe_data_planes().await;
                 }
                 let audience = self.api.access.audience_of(head);
                 Ok(json(encode_indented(&self.api.local.to_response(audience))))
             }
-            // No CORS header here either: the settings contain paths and addresses.
+            // No CORS header: the settings contain paths and addresses, which web pages of other
+            // origins must not read.
             V2Endpoint::Settings => Ok(json(self.api.settings.to_string())),
             V2Endpoint::Problems => Ok(uncached_json(problems::response_body(&self.api).await)),
             V2Endpoint::Access => {
@@ -286,8 +290,8 @@ impl RequestHandler {
     }
 
     fn handle_routes(&self, head: &Parts) -> Response {
-        // Read the version before the routes. The response promises routes at least as new as its
-        // version, so the version may be slightly too old, but never too new.
+        // Read the version before the routes. The response promises routes that are at least as new
+        // as its version, so the version may be slightly too old, but never too new.
         let version = self.document_cache.latest().snapshot.changes;
         let routes = self.api.views_rx.borrow().routes.clone();
         let document = ServedRoutes {
@@ -317,7 +321,7 @@ fn to_millis(duration: std::time::Duration) -> f64 {
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
-/// Parses the name of a status, in any case.
+/// Parses the name of an instance status, ignoring case.
 fn parse_status(name: &str) -> HandlerResult<Status> {
     let mut statuses = (0..=4).map(Status::from_wire);
     let status = statuses.find(|status| status.to_string().eq_ignore_ascii_case(name));

@@ -26,8 +26,8 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const STATUS_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest interval between two `traffic` events.
 const TRAFFIC_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(2);
-/// Minimum ratio of the interval between `traffic` events to the time spent collecting their
-/// statistics, which is considerable for a large data plane.
+/// The interval between `traffic` events is at least this many times as long as it takes to collect
+/// their statistics. Collecting is slow for a large data plane.
 const TRAFFIC_INTERVAL_TO_WORK_RATIO: u32 = 10;
 /// Maximum average data rate of `traffic` events, which have about 300 bytes per endpoint.
 const TRAFFIC_BYTES_PER_SECOND_MAX: f64 = 30_000.0;
@@ -81,7 +81,8 @@ async fn publish_status_events(api: &Api) {
     let (mut published, mut repeat_at) = (None, Instant::now());
     loop {
         api.event_log.wait_for_subscriber(EventTopic::Agent).await;
-        // Include the number of clients, so that the status is republished for a new client.
+        // Compare the number of clients as well as the status, so that the status is published
+        // again whenever a new client subscribes.
         let current = (
             *api.event_log.clients_tx.borrow(),
             overview::redacted_agent_status(api),

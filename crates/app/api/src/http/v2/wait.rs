@@ -99,8 +99,9 @@ impl WaitCondition {
             if expected.is_empty() {
                 return WaitProgress::Unknown;
             }
-            // Decide by the instances' status and not by the routes, as the other hosts do: a
-            // healthy instance that is excluded from a route may rejoin it at any time.
+            // An instance counts as gone only if it is not healthy; the other hosts apply the same
+            // rule. Being absent from the routes is not enough, because a healthy instance that a
+            // route excludes may return to it at any time.
             if expected.iter().any(|record| record.is_alive()) {
                 return WaitProgress::Pending;
             }
@@ -119,7 +120,8 @@ impl WaitCondition {
         WaitProgress::Met(keys.collect())
     }
 
-    /// Whether the condition is no longer met by these instances.
+    /// Whether the condition, which the instances `met` satisfied earlier, no longer holds in
+    /// `view`.
     fn is_no_longer_met(&self, view: &View, met: &[InstanceKey]) -> bool {
         if self.is_gone {
             return self.evaluate(view) == WaitProgress::Pending;
@@ -140,8 +142,8 @@ fn first_route_exclusion<'a>(routes: &'a Routes, service: &Service) -> Option<&'
     excluded.find(|other| other.id == service.id && other.hostname == service.hostname)
 }
 
-/// Returns the host and ID of each backup that gets no traffic. Such a backup still satisfies a
-/// wait, so that it can be deployed.
+/// Returns the host and ID of each backup instance that is on standby and gets no traffic. Such an
+/// instance still satisfies a wait, because otherwise its deploy could never finish.
 fn standby_instances(routes: &Routes) -> Vec<(&String, &String)> {
     let numbered = routes.by_port.iter().chain(routes.udp.iter());
     let named = routes.named.values().flat_map(|service| &service.ports);
@@ -165,8 +167,8 @@ pub(super) async fn handle(api: &Api, subject: String, head: &Parts) -> HandlerR
     Ok(uncached_json(document))
 }
 
-/// Waits until the condition is met and all hosts have responded, or until `until`. Returns the
-/// hosts' confirmations, if the condition is met.
+/// Waits until the condition is met and all hosts have responded, or until the deadline passes.
+/// Returns the hosts' confirmations; `None` if the condition was not met.
 async fn wait(api: &Api, condition: &WaitCondition, until: Instant) -> Option<AckResult> {
     let mut views_rx = api.views_rx.clone();
     loop {

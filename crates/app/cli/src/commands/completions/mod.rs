@@ -131,7 +131,8 @@ impl<'a> CompletionContext<'a> {
             .or_else(|| positional.filter(|_| !word.starts_with('-')))
     }
 
-    /// Returns the subcommands, or the flags if there are none or the word begins like one.
+    /// Returns the subcommands as candidates. Returns the flags instead if the command has no
+    /// subcommands, or if `word` begins like a flag.
     fn subcommands_or_flags(&self, word: &str) -> Vec<String> {
         let described = |name: &str, help: Option<&clap::builder::StyledStr>| match help {
             Some(help) => format!("{name}\t{}", help.to_string().replace('\n', " ")),
@@ -157,11 +158,12 @@ impl<'a> CompletionContext<'a> {
         if !fixed.is_empty() {
             return Vec::from_iter(fixed.iter().map(|value| value.get_name().to_owned()));
         }
-        // A message would appear in the middle of the user's line, so each failure means "no
-        // names".
+        // Treat any failure as "no names": an error message would appear in the middle of the
+        // command that the user is typing.
         let names = tokio::time::timeout(NAME_FETCH_TIMEOUT, self.fetch_names(argument)).await;
         let names = names.ok().flatten().unwrap_or_default();
-        // Names come from the network, and the shell inserts them into a command without quotes.
+        // Offer only names without shell metacharacters. The names come from the network, and the
+        // shell inserts them into the command without quotes.
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._/@+".contains(c);
         let is_safe = |name: &String| {
             name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_plain)

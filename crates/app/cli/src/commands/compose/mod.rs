@@ -114,8 +114,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let risk = format!(
         "without {path}, Compose would start {services} on this host too, with separate data"
     );
-    // Only warn: a script that passes its files with -f here also passes them to Compose, and this
-    // command cannot see that call.
+    // Only warn if the Compose files were given with `-f`. A script that does so also passes its
+    // files to Compose, and this command cannot see whether the override file is among them.
     if files.selection == FileSelection::Flags {
         CONSOLE.warn([Problem::warning("compose", risk)
             .fix(format!("add `-f {path}` to every `docker compose` command"))]);

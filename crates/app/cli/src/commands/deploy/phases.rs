@@ -53,9 +53,9 @@ pub(super) async fn deploy(
         .is_none()
         .then(|| git::current_commit(&source.files.absolute_directory()));
     let mut plan = facts.plan(invocation)?;
-    // This deploy passes the override file to Compose itself, and the new containers will show
-    // that. Mark it, so that the next `sidecar compose` does not conclude that the user passes the
-    // file too.
+    // This deploy passes the override file to Compose itself, so the new containers will list it
+    // among their Compose files. Record that, so that the next `sidecar compose` does not take it
+    // as a sign that the user passes the file too.
     plan.placement.was_listed = true;
     let provide_image = async {
         if options.dry_run {
@@ -185,8 +185,8 @@ async fn roll_out(
     let outcome = rollout.run(steps).await;
     progress.finish(DeployOutcome::from_result(&outcome));
     if !steps.is_empty() {
-        // Pin the containers' images now: the user may run a build that replaces their tags before
-        // the next deploy.
+        // Tag the containers' images now, so that Docker keeps them. Before the next deploy, the
+        // user may run a build that moves their current tags to new images.
         CONSOLE.warn_if_failed(snapshots::pin_images(docker, &release.project.name).await);
         CONSOLE.warn_if_failed(snapshots::unpin_images(docker).await);
     }
@@ -207,8 +207,8 @@ async fn roll_out(
     };
     if let Ok(containers) = engine::containers(docker, &release.project.name).await {
         CONSOLE.warn(report::direct_callers_warning(release, &containers));
-        // One stage of `sidecar up` does not know what earlier stages have replaced, so
-        // `sidecar up` prints the table itself.
+        // Print the table only if this deploy is not a stage of `sidecar up`. A stage does not know
+        // what earlier stages have replaced, so `sidecar up` prints the table itself.
         if is_whole {
             let instances = rollout
                 .agent
@@ -282,6 +282,6 @@ async fn lock_project(
         }
     };
     progress.end(SINGLE_TASK_NUMBER, ActionOutcome::Done);
-    // Read the project again: the other deploy has rewritten the override file.
+    // Read the project again: the deploy that held the lock has rewritten the override file.
     Ok((ProjectSource::find(invocation).await?, lock))
 }

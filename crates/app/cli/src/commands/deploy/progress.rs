@@ -142,7 +142,7 @@ impl<'a> ProgressPrinter<'a> {
         }
     }
 
-    /// Prints lines as they are; the caller must have escaped their control characters.
+    /// Prints lines unchanged. The caller must have escaped their control characters.
     pub(super) fn print_lines(&self, lines: &[String]) {
         let _ = self.output.borrow_mut().lines(lines);
     }

@@ -13,8 +13,8 @@ use sys::text::{format_list, pluralize};
 
 use crate::terminal::{table::Table, text::printable_message};
 
-/// Warning after a failed deploy: the files and built images are those of the failed version,
-/// whichever containers are running.
+/// Warning shown after a failed deploy. The Compose files and built images then belong to the
+/// failed version, even if the old containers are still running.
 pub(super) const COMPOSE_UP_WARNING: &str =
     "Do not run a plain `docker compose up` now: it would install the failed version.";
 

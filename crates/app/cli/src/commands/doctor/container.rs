@@ -5,7 +5,9 @@
 use config::Config;
 use problem::Problem;
 
-/// Returns `None` unless the agent is known to have its own network namespace.
+/// Returns a problem if the agent is known to have its own network namespace, instead of using the
+/// host's. `is_elsewhere` is true if a running agent is in another network namespace than this
+/// process.
 pub(super) fn check_host_networking(config: &Config, is_elsewhere: bool) -> Option<Problem> {
     if !is_elsewhere && !is_in_container_netns() {
         return None;

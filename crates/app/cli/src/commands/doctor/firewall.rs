@@ -43,8 +43,8 @@ const TESTED_PORTS_MAX: usize = 16;
 
 /// Link type of the interfaces that containers attach to.
 const BRIDGE_LINK_TYPE: &str = "bridge";
-/// Docker's default bridge, and the name prefix of its other bridges. The suggested rules match
-/// interfaces, because each new network gets another subnet.
+/// Docker's default bridge, and the name prefix of its other bridges. The suggested firewall rules
+/// match interface names instead of subnets, because each new network gets a different subnet.
 const DEFAULT_BRIDGE: &str = "docker0";
 const BRIDGE_PREFIX: &str = "br-";
 /// Name prefix of Podman's bridges.
@@ -62,7 +62,7 @@ pub(super) async fn check_container_firewall(
     let bind_ip = running.overview.proxy.bind_ip?.to_string();
     let bind_ip: Ipv4Addr = bind_ip.parse().ok()?;
     let kernel = running.local.kernel.as_ref();
-    // For these ports, the kernel data plane connects containers directly to the instances.
+    // Skip the ports for which the kernel data plane connects containers directly to the instances.
     let is_direct = |port: u16| {
         let port = kernel.and_then(|kernel| kernel.ports.get(&port));
         port.is_some_and(|port| !port.host_only)

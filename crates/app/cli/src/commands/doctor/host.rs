@@ -36,8 +36,8 @@ fn check_port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding 
     let [step, name, ..] = port.labels_and_env_vars();
     let state = match port.try_bind(address) {
         Ok(()) => "is free",
-        // Not a port problem: the address is missing. The `bind-ip` check reports that, and an
-        // agent may add the address itself.
+        // The port is not the problem here: the host does not have the bind address yet. The
+        // `bind-ip` check reports that, and an agent may add the address itself.
         Err(error)
             if error.kind() == io::ErrorKind::AddrNotAvailable
                 && address.ip() == config.bind_ip =>

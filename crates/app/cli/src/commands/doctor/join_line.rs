@@ -21,8 +21,8 @@ use crate::{
 /// The command that agents of all versions propose for a missing key.
 pub(super) const JOIN_TOKEN_COMMAND: &str = "sidecar join-token";
 
-/// Replaces each suggestion to generate a new key if a key exists, or may exist. `own` is the
-/// configuration of this shell.
+/// In each finding that suggests generating a new gossip key, replaces that fix if a key already
+/// exists or may exist. `own` is the configuration from this shell's environment.
 pub(super) fn suggest_existing_key(
     findings: &mut [Finding],
     agent: &AgentSettings,

@@ -61,8 +61,8 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<Exit, Error> {
     let config = flags.resolve();
-    // An invalid API address may be the very problem to diagnose; the other checks are still useful
-    // then.
+    // If both the API address and the configuration are invalid, continue without an agent. The
+    // invalid address may be the very problem to diagnose, and the other checks are still useful.
     let place = match (
         options
             .connection
@@ -201,8 +201,8 @@ fn config_warnings(config: &Config) -> Vec<Finding> {
         .collect()
 }
 
-/// Returns the configuration to check, with findings about it: that of the running agent if there
-/// is one, or else that of this process.
+/// Returns the configuration to check, together with the findings about it. It is the running
+/// agent's configuration if there is one, and otherwise this process's.
 fn select_config(
     is_running: bool,
     settings: Option<&AgentSettings>,

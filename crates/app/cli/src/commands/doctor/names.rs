@@ -98,7 +98,8 @@ pub(super) async fn check_dns_names(config: &Config, running: &RunningAgent) -> 
     );
     let problem =
         with_cause_and_fix(Problem::warning("dns", what), lookup, client, agent, config).await;
-    // If some containers resolve the names, the others probably do not need them.
+    // Warn only if the lookup fails in every container. If it works in some, the others probably do
+    // not need the service names.
     Some(match names.len() == results.len() {
         true => problem.into(),
         false => Finding::from(problem).into_passed(),
@@ -133,8 +134,9 @@ async fn with_cause_and_fix(
     }
     let servers = [agent].into_iter().chain(others).take(NAME_SERVERS_MAX);
     let servers: Vec<String> = servers.map(|ip| ip.to_string()).collect();
-    // Move a musl container off the default network: in every other network, Docker's embedded DNS
-    // server tries the servers in order, instead of all at once as musl does.
+    // Advise moving a container with musl libc off Docker's default network. On any other network,
+    // it uses Docker's embedded DNS server, which tries the name servers in order; musl itself
+    // queries them all at once.
     let has_own_server = lookup.servers.iter().any(IpAddr::is_loopback);
     let network = (lookup.has_musl && !has_own_server).then_some(SUGGESTED_NETWORK_NAME);
     let place = network.map_or("", |_| ", outside of the default network");
@@ -157,8 +159,9 @@ fn is_usable_as_docker_dns(server: SocketAddr) -> bool {
     server.port() == DNS_PORT && !server.ip().is_loopback() && !server.ip().is_unspecified()
 }
 
-/// Returns the name servers for names outside the agent's domain: the container's own servers, or
-/// else those of the host's servers that the container can reach.
+/// Returns the name servers to use for names outside the agent's DNS zone. These are the
+/// container's `own` servers, or else the host's. Loopback addresses and the agent's address are
+/// left out.
 fn upstream_name_servers(own: &[IpAddr], agent: IpAddr) -> Vec<IpAddr> {
     let of_host = RESOLV_CONF_PATHS
         .iter()
@@ -181,8 +184,9 @@ fn read_name_servers(file: &Path) -> Option<Vec<IpAddr>> {
     Some(servers.take(NAME_SERVERS_MAX).collect())
 }
 
-/// Queries a container's name servers, and the `agent`; `None` if this process cannot enter its
-/// network namespace. Blocks.
+/// Sends a test query from inside a container to each of its name servers, and to the agent's DNS
+/// server. Returns `None` if this process cannot enter the container's network namespace. This
+/// function blocks.
 fn look_up_from_container(client: &ClientContainer, agent: SocketAddr) -> Option<ContainerLookup> {
     let process = client.process?;
     let inode = fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino();

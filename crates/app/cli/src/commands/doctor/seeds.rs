@@ -23,7 +23,8 @@ pub(super) const NO_SEEDS_TEXT: &str = "none are set, so this host waits for oth
 const TESTED_SEEDS_MAX: usize = 16;
 /// Timeout for a connection, and for reading a seed's clock.
 const SEED_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Smallest clock offset that is reported, as timestamps of different hosts become confusing.
+/// Smallest clock offset that gets a warning. From this size on, timestamps from different hosts
+/// are confusing to compare.
 const CLOCK_OFFSET_WARNING_SECONDS: f64 = 2.0;
 
 pub(super) async fn check_seeds(seeds: &Seeds) -> Vec<Finding> {

@@ -49,8 +49,9 @@ fn taken_port(problem: &Problem) -> Option<(Protocol, u16)> {
     Some((protocol, problem.subject.parse().ok()?))
 }
 
-/// Adds codes to an older agent's problems, which are recognised by their text. The protocol is
-/// taken from its proxy status.
+/// Fills in the problem code for "port in use" problems from an older agent, which sends no codes.
+/// Such problems are recognised by their text, and the port's protocol is taken from the agent's
+/// proxy status.
 async fn add_missing_codes(agent: &AgentClient, problems: &mut [Problem]) {
     let is_uncoded =
         |problem: &&mut Problem| problem.code.is_none() && problem.cause == LEGACY_PORT_IN_USE_TEXT;

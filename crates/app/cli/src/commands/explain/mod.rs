@@ -96,7 +96,7 @@ pub(super) async fn run(
     })
 }
 
-/// Returns a hint to enable mode http for a Compose service, which would add error and latency
+/// Returns a hint to switch a Compose service to `http` mode, which would add error and latency
 /// statistics. Returns `None` if the explanation already names the hosts that lack that mode.
 async fn http_hint(agent: &AgentClient, name: &str, explanation: &Explanation) -> Option<String> {
     let mut steps = explanation.parts.iter().flat_map(|part| &part.steps);

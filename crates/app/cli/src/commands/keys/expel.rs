@@ -11,7 +11,7 @@ use crate::{
     terminal::{output::Output, text::short_fingerprints},
 };
 
-/// Maximum number of hosts that a line names.
+/// Maximum number of hosts named in one line of output.
 const HOSTS_NAMED_MAX: usize = 20;
 
 /// Command line options.
@@ -105,10 +105,11 @@ fn expulsion_lines(expelled: &Expelled) -> Vec<String> {
     lines
 }
 
-/// Returns a warning about hosts that run version 0.4. There, an old proxy process that has been
-/// replaced but still runs does not learn of an expulsion.
+/// Returns a warning about hosts that run version 0.4. In that version, a proxy process that has
+/// been replaced but is still running does not learn of an expulsion, so it keeps the expelled
+/// host's connections open.
 fn old_proxy_warning(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
-    // Versions before 0.4.0 have no expulsions.
+    // Only 0.4.x needs the warning: earlier versions do not support expulsions at all.
     let earlier = hosts
         .iter()
         .filter(|host| host.agent_version.starts_with("0.4.") && host.name != expelled.name);

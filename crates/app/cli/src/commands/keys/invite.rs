@@ -71,7 +71,7 @@ pub struct Options {
 
 fn parse_scope_name(text: &str) -> Result<String, &'static str> {
     let name = text.trim().trim_end_matches('/');
-    // Reject an empty name: an invitation without names would allow all services.
+    // Reject an empty name: an invitation that names no service would allow all services.
     match name.len() {
         1..=255 => Ok(name.to_owned()),
         _ => Err("expected the name of a service or project"),
@@ -147,7 +147,8 @@ async fn ensure_cluster_key(
     };
     let (running, joined) = match send_join_line(running, &options.connection, flags, &order).await
     {
-        // An older agent cannot store a join line, and keeps its address.
+        // An older agent cannot store a join line, so it cannot switch to the `--via` address. It
+        // already has a key, so continue with its current address.
         Err(_) if had_key => {
             return LocalAgentHandle::await_start(&options.connection, "invite").await;
         }
@@ -162,8 +163,8 @@ async fn ensure_cluster_key(
     Ok(running)
 }
 
-/// On a host with several networks, suggests another address: the agent cannot know which network
-/// the next host is in.
+/// On a host with several networks, tells the user that `--via` can select another address. The
+/// agent cannot know which network the invited host is in.
 fn suggest_other_address(running: &LocalAgentHandle) {
     let Some(address) = running.hosts.first().and_then(Host::ip) else {
         return;
@@ -244,7 +245,8 @@ async fn invite_host(
     let token = JoinToken {
         key: InvitationCredentials { secret, inviter }.as_key(),
         is_invitation: true,
-        // The new host learns whether gossip is encrypted when it receives the keys.
+        // The invitation need not say whether gossip is encrypted: the new host learns that when it
+        // receives the keys.
         is_open: false,
         is_private: running.config.gossip_security.is_private,
         cluster_name: running.config.cluster_name.clone(),

@@ -30,8 +30,8 @@ use crate::{
     },
 };
 
-/// Retry policy while the agent restarts, joins and starts routing. Its old connections alone may
-/// take 7 s to close.
+/// Retry policy while the agent restarts, joins and starts routing. Closing the old agent's
+/// connections can take 7 s by itself.
 const JOIN_RETRY_POLICY: RetryPolicy = RetryPolicy {
     within: Duration::from_secs(20),
     interval: POLL_INTERVAL,

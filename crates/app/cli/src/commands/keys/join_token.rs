@@ -220,8 +220,8 @@ impl Options {
         )
     }
 
-    /// Asks the agent to change the keys, and prints the hosts that did not apply the change.
-    /// Returns whether it is complete.
+    /// Asks the agent to change the gossip keys, and prints the hosts that did not apply the
+    /// change. Returns whether the change is complete.
     async fn request_key_change(
         &self,
         change: &str,
@@ -302,7 +302,8 @@ impl LocalAgentHandle {
         })
     }
 
-    /// Tests a key at the bound gossip address, or at the advertised one if only that responds.
+    /// Tests whether the agent accepts the primary key in `keys`. Tries the agent's bound gossip
+    /// address and its advertised address until one of them responds.
     async fn test_key(&self, keys: &KeyDocument) -> KeyTestResult {
         let own = self.hosts.first();
         let announced = own.and_then(|host| host.address.as_ref()?.parse().ok());
@@ -362,7 +363,7 @@ impl LocalAgentHandle {
     }
 }
 
-/// Returns the token of a host whose agent does not run, with a new key if there is none yet.
+/// Returns this host's join token when no agent is running. Generates a key if there is none yet.
 async fn token_without_agent(config: &Config) -> Result<JoinToken, Error> {
     let keys = &config.gossip_security.keys;
     let keys = match configured_keys(keys, config.state_dir.as_deref()).await? {
@@ -406,7 +407,8 @@ fn build_token(keys: &KeyDocument, config: &Config, seeds: Vec<String>) -> JoinT
     }
 }
 
-/// Returns the keys with which an agent with this setting and state directory would start.
+/// Returns the gossip keys that an agent would start with, given its key setting and its state
+/// directory.
 async fn configured_keys(
     keys: &GossipKeys,
     directory: Option<&Path>,
@@ -435,9 +437,9 @@ fn stored_keys(directory: Option<&Path>) -> Result<Option<StoredKeys>, Error> {
 /// the cluster already runs and gossips in plain text.
 fn load_or_create_keys(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
     let keys = stored_keys(Some(directory))?.map(|stored| stored.document);
-    // If the cluster gossips in plain text, ignore stored keys that require encryption. They are
-    // leftovers: an agent that started with them would lose contact, and other hosts may have newer
-    // ones.
+    // If the cluster gossips in plain text, ignore stored keys that require encryption, because
+    // they are left over from earlier. An agent that started with them would lose contact with the
+    // cluster, and other hosts may have newer keys.
     if let Some(keys) = keys.filter(|keys| !is_open || keys.protection == EncryptionMode::Open) {
         return Ok(keys);
     }

@@ -115,7 +115,8 @@ impl LocalAgentHandle {
         running.ok_or_else(no_agent_error)?.require_join_line()
     }
 
-    /// Checks that the agent has a join line, and that its cluster has not excluded it.
+    /// Fails unless the agent was started with a join line (the token with a cluster's key and
+    /// seeds) and its cluster has not excluded it.
     pub(super) fn require_join_line(self) -> Result<Self, Error> {
         let running = self.require_admitted()?;
         if running.has_secret(TOKEN_ENV_VAR) {
@@ -143,8 +144,8 @@ impl LocalAgentHandle {
         let mut hosts = agent.hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);
         hosts.sort_by_key(|host| !host.own);
-        // If the agent is in another network namespace, the port belongs to Docker's port
-        // forwarder.
+        // Do not identify the agent's process by its gossip port if it is in another network
+        // namespace: on this host, that port then belongs to Docker's port forwarder.
         let process = AgentProcess::find(&config).filter(|_| !settings.is_in_other_netns());
         Ok(Self {
             agent,
@@ -163,7 +164,8 @@ impl LocalAgentHandle {
             || self.has_secret("SIDECAR_GOSSIP_KEY")
     }
 
-    /// Whether a secret variable is set. The agent reports only that, and not the value.
+    /// Whether the agent has the secret variable `name` set. The agent never reports the value
+    /// itself.
     pub(super) fn has_secret(&self, name: &str) -> bool {
         self.settings.value(name) == Some(HIDDEN_PLACEHOLDER)
     }

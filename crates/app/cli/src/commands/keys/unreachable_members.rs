@@ -13,7 +13,7 @@ use crate::terminal::text::printable;
 
 /// Timeout of a connection. The kernel repeats a lost SYN twice in this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum number of members that are tested, and that the warning names.
+/// Maximum number of members to test, and maximum number to name in the warning.
 const MEMBERS_TESTED_MAX: usize = 128;
 const MEMBERS_NAMED_MAX: usize = 4;
 

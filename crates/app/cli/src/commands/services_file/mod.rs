@@ -37,7 +37,7 @@ use crate::{
 /// Maximum size of the services file. A file that lists all registered ports is a quarter of this
 /// size.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Maximum number of attempts while other programs write to the file.
+/// Maximum number of attempts to update the file if other programs keep writing to it.
 const WRITE_ATTEMPTS_MAX: usize = 5;
 /// Minimum interval between requests to the agent. Changes within it are written together.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(500);
@@ -125,7 +125,8 @@ async fn keep_file_updated(
 /// Waits until the services may have changed.
 async fn next_change(agent: &AgentClient, changes: &mut Option<Subscription>) {
     let Some(subscription) = changes else {
-        // Return right after subscribing, as earlier changes may have been missed.
+        // Return right after subscribing, so that the caller refreshes the file: changes may have
+        // happened before the subscription.
         *changes = agent.subscribe_to_changes(None).await.ok();
         return;
     };

@@ -249,8 +249,9 @@ fn ordered_problems(documents: &StatusResponses) -> Vec<ClusterProblem> {
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
-    // List these failures later, as they are usually caused by others: a host is alone because its
-    // peers are dead, and services are missing as a result of any other failure.
+    // List two kinds of failure after the others, because they are usually only effects. A seed
+    // failure usually means that the peers are dead, and a missing service can result from any
+    // other failure.
     let (effects, failures): (Vec<_>, Vec<_>) = failures
         .into_iter()
         .partition(|own| own.part == "seeds" || own.code == Some(Code::MissingService));

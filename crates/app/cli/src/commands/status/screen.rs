@@ -17,7 +17,8 @@ use crate::terminal::{
 const SCREEN_ROWS_MAX: usize = 22;
 /// Width assumed for a pipe, so that it gets the same selection of lines as an 80-column terminal.
 const PIPE_WIDTH_COLUMNS: usize = 80;
-/// Rows reserved for the projects, even if the problems could fill the screen.
+/// Number of screen rows reserved for the list of projects, even if the problems could fill the
+/// screen.
 const PROJECT_ROWS_MIN: usize = 6;
 /// Maximum rows per problem, as the output of a health check may fill a screen.
 const PROBLEM_ROWS_MAX: usize = 4;
@@ -166,7 +167,8 @@ fn problem_line(problem: &Finding, output: &Output, width: usize) -> String {
     line
 }
 
-/// Number of rows that lines take. A terminal breaks a word that is wider than itself.
+/// Returns the number of terminal rows that `lines` take up. This includes the rows that the
+/// terminal adds when it breaks a word that is wider than the screen.
 fn count_screen_rows(lines: &[String], width: usize) -> usize {
     let of_line = |line: &String| {
         let wrapped = wrap_to_width(line, width);

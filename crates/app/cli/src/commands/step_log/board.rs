@@ -22,7 +22,8 @@ pub(super) struct ProgressBoard {
 struct BoardRow {
     host: String,
     subject: String,
-    /// The action, if this row is a build or a pull, which covers several services.
+    /// The name of the action if this row is an image build or pull, which may cover several
+    /// services; `None` for the row of a single service.
     image_action: Option<&'static str>,
     text: String,
     /// The number of the row's finished steps, and their total duration.

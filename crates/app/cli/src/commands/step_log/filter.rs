@@ -7,7 +7,8 @@ use compose::output::{
     self, NO_REQUESTS_REASON, NOTE_PREFIX, StepLine, StepStatus, WARNING_PREFIX, WATCH_CALLS_ACTION,
 };
 
-/// Maximum number of lines and services that are remembered. Later ones are printed as they come.
+/// Maximum number of lines and services that the filter remembers. Once it is full, further lines
+/// are printed unfiltered.
 const REMEMBERED_ENTRIES_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
@@ -46,9 +47,9 @@ impl RepeatFilter {
         Some(idle.unwrap_or_else(|| line.to_owned()))
     }
 
-    /// Records the result of a step that watched a new container's traffic. If the container saw no
-    /// requests, returns the step's line without the note saying so; `final_notes` reports that at
-    /// the end.
+    /// Records the result of a deploy step that watched a new container's traffic. If the container
+    /// got no requests, returns the step's line with that note removed, because `final_notes`
+    /// reports all such services together at the end.
     fn record_traffic_watch(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
         let reason = step
             .text

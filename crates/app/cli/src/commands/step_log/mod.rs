@@ -54,8 +54,8 @@ struct StepLog {
     board: Option<ProgressBoard>,
 }
 
-/// Guard that routes lines through the log while it exists. Dropping it closes the log as a
-/// failure.
+/// While this guard exists, `print` sends deploy lines to the step log. Dropping the guard closes
+/// the log with a failed outcome.
 #[derive(Debug)]
 pub(super) struct LogGuard(());
 
@@ -76,7 +76,8 @@ pub(super) fn open() -> LogGuard {
 }
 
 impl LogGuard {
-    /// Prints the final state. Later lines are printed as they come.
+    /// Closes the log and prints the final state of its steps. After that, lines are printed
+    /// directly.
     pub(super) fn close(&self, outcome: DeployOutcome) {
         let mut log = lock(&OPEN_STEP_LOG);
         live::close();
@@ -164,7 +165,7 @@ fn redraw() -> bool {
     true
 }
 
-/// Pads the hosts to one width.
+/// Pads the host name of each line to the width of the longest one.
 fn pad_host_names(lines: Vec<(&str, String)>) -> Vec<(String, String)> {
     let width = lines
         .iter()

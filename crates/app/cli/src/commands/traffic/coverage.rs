@@ -60,7 +60,7 @@ pub(crate) fn has_complete_stats(host: &TrafficHost) -> bool {
     host.missing.is_none() && host.trouble.is_none()
 }
 
-/// Returns one line for all hosts with the same note.
+/// Groups the hosts by the text that `note` returns, and formats one `hosts: note` line per group.
 fn group_hosts_by_note(
     hosts: &[TrafficHost],
     note: impl Fn(&TrafficHost) -> Option<String>,

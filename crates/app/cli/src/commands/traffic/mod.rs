@@ -17,8 +17,8 @@ use crate::{
     },
 };
 
-/// Timeout for traffic statistics in commands that show them only as an extra. If a host is
-/// unresponsive, the agent would take longer than this, and that is when users most need their
+/// Timeout for fetching traffic statistics in commands that show them only as an extra. It is short
+/// because the agent takes longer when a host is unresponsive, which is just when users need the
 /// lists of hosts and services quickly.
 const QUICK_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The traffic window within which failing calls count as a current problem.
@@ -51,8 +51,9 @@ impl FailingTraffic {
         }
     }
 
-    /// Fetches the traffic of the last minute and of the last 10 s. It uses the normal timeout, so
-    /// that an unresponsive host does not hide failures.
+    /// Fetches the traffic of the last minute and of the last 10 s. Unlike `fetch_quickly`, it
+    /// waits for the normal timeout, so that failures are shown even if an unresponsive host delays
+    /// the response.
     pub(super) async fn fetch_fully(agent: &AgentClient) -> Self {
         let (minute, latest) = tokio::join!(
             agent.traffic(RECENT_TRAFFIC_WINDOW, None),
@@ -64,8 +65,9 @@ impl FailingTraffic {
         failing
     }
 
-    /// Marks further services as failing, based on the last 10 s (`latest`): those whose calls have
-    /// only begun to fail, and those whose few calls fail repeatedly.
+    /// Marks more services as failing, based on their traffic in the last 10 s (`latest`). This
+    /// catches services whose calls have only just begun to fail, and services that get few calls
+    /// but fail them repeatedly.
     fn add_short_window_failures(&mut self, latest: Vec<ServiceTraffic>) {
         for figures in latest.into_iter().filter(|figures| figures.errors > 0) {
             let mut services = self.services.iter_mut();
@@ -131,8 +133,8 @@ impl FailingTraffic {
         self.services.iter().any(|service| service.name == name)
     }
 
-    /// Names the services that are down, by their instances or by their calls; see
-    /// [`down_service_names`].
+    /// Returns the names of the services that are down, judging by their instances or by their
+    /// traffic; see [`down_service_names`].
     pub(super) fn down_services(&self, services: &[ServiceSummary]) -> Vec<String> {
         down_service_names(services, &self.services)
     }
@@ -166,7 +168,8 @@ impl FailingTraffic {
     }
 }
 
-/// Names the services that the agent reports as down, by their instances or by their calls.
+/// Returns the names of the services that the agent reports as down, either in the list of services
+/// or in the traffic statistics.
 pub(super) fn down_service_names(
     services: &[ServiceSummary],
     calls: &[ServiceTraffic],

@@ -85,8 +85,8 @@ pub struct ExecOptions {
     args: Vec<String>,
 }
 
-/// Connects to the hosts and validates the service names. Also returns the error to exit with if a
-/// host is missing.
+/// Connects to the hosts and validates the service names. The inner result is an error if some host
+/// failed; the command continues without that host, and exits with this error at the end.
 fn connect_to_hosts(
     checkout: &Checkout,
     target: &Target,
@@ -163,9 +163,9 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
         .transpose()?;
     let (mut hosts, completeness) = connect_to_hosts(&checkout, &options.target, service)?;
     hosts.close();
-    // By default, skip a stateful container that is not on its home (the host that holds the
-    // current data). A host that has come back may run an outdated copy, whatever the local
-    // `sidecar.yaml` says.
+    // Unless the user chose a host, skip a stateful container that is not on its home (the host
+    // that holds the current data). A host that was down and has returned may run such a container
+    // with outdated data, regardless of the local `sidecar.yaml`.
     let is_meant = |(host, container): &(&Host, &Container)| {
         container.service == service[0]
             && container.is_running

@@ -1,4 +1,5 @@
-//! The last line of a failed `sidecar up`.
+//! Builds the error message of a failed or interrupted `sidecar up`, with advice on what to run
+//! next.
 
 use std::{collections::BTreeSet, env, path::Path};
 
@@ -49,8 +50,8 @@ fn next_step(old_commit: Option<&str>, rollback: &RollbackAdvice, has_older_jobs
         |old| format!("the previously deployed commit {old}"),
     );
     match old_commit {
-        // This rollback command pins the old image, so repeating it would not deploy a fixed
-        // version.
+        // The rollback command pins the old image, so it cannot also deploy a fixed version. Offer
+        // it only for rolling back.
         _ if rollback.command.is_some() => format!(
             "{repair} and deploy again; or, to roll back{note}, check out {version}, and then run"
         ),

@@ -56,7 +56,7 @@ pub(super) fn dry_run_table(
     steps_table(hosts, groups.into_iter())
 }
 
-/// A table of steps, each with the actions that its hosts run at the same time.
+/// Builds a table of deploy steps. Each step lists the actions that its hosts run at the same time.
 pub(super) fn steps_table(
     hosts: &[Host],
     groups: impl Iterator<Item = Vec<(usize, String)>>,
@@ -147,8 +147,8 @@ pub(super) fn services_with_containers<'a>(
         .collect()
 }
 
-/// Builds the table of what runs where, including services that `sidecar.yaml` places but that have
-/// no container. Empty `names` selects all services.
+/// Builds the table of which service runs on which host. It includes services that `sidecar.yaml`
+/// assigns to a host but that have no container. Empty `names` selects all services.
 pub(crate) fn placement_table(hosts: &[Host], project: &str, names: &[String]) -> Table {
     container_table(
         hosts,
