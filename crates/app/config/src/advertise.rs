@@ -17,7 +17,7 @@ use super::{Config, Seed};
 
 /// Interval between DNS lookups of the seeds.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
-/// Timeout of the DNS lookups of one check, for all seeds together.
+/// Timeout for resolving all seeds once.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Selects the advertised address according to the agent's settings.
@@ -86,7 +86,8 @@ impl AddressSelector {
         choose_address(&interfaces, &Vec::from_iter(routes), &self.exclude, current)
     }
 
-    /// Resolves the seeds every [`RESOLVE_INTERVAL`], and on each call while a lookup fails.
+    /// Refreshes the seeds' IP addresses once [`RESOLVE_INTERVAL`] has passed. After a failed
+    /// lookup, the next call tries again.
     async fn resolve_seeds(&mut self) {
         if self
             .resolved_at
@@ -102,14 +103,14 @@ impl AddressSelector {
             match tokio::time::timeout_at(deadline, lookup).await {
                 Ok(Ok(ips)) => {
                     let mut ips: Vec<IpAddr> = ips.iter().map(SocketAddr::ip).collect();
-                    // Name servers rotate their answers; the order has no meaning here.
+                    // Sort the addresses, because name servers rotate the order of their answers.
                     ips.sort_unstable();
                     addresses.extend(ips);
                 }
                 Ok(Err(_)) | Err(_) => is_complete = false,
             }
         }
-        // An unreachable name server leaves the known addresses in place.
+        // If a lookup failed, keep the addresses that are already known.
         if is_complete || self.resolved.is_empty() {
             self.resolved = addresses;
         }
@@ -126,8 +127,9 @@ pub fn advertise_address(config: &Config) -> Result<IpAddr, Problem> {
     Ok(select_without_dns(config)?.ip)
 }
 
-/// Returns the other addresses of this host that are as suitable as `chosen`; none if the settings
-/// have decided.
+/// Returns the other addresses of this host that would be as suitable to advertise as `chosen`. The
+/// list is empty unless the address was picked from the network interfaces, rather than determined
+/// by the settings.
 pub fn alternative_addresses(config: &Config, chosen: IpAddr) -> Vec<IpAddr> {
     if !select_without_dns(config).is_ok_and(|address| address.rule == SelectionRule::Interface) {
         return Vec::new();

@@ -18,8 +18,8 @@ pub(super) struct EnvFileEntry {
     pub(super) content: EntryContent,
 }
 
-/// The content of an entry. Does not implement `Debug`: even a name may be a secret that was pasted
-/// without its variable.
+/// The content of an entry. It does not implement `Debug`, because even the name may be a secret if
+/// the user pasted one without `VARIABLE=`.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum EntryContent {
     Comment,

@@ -23,8 +23,8 @@ pub struct AgentFlags {
     pub with_parent: bool,
 }
 
-/// The setting flags given on the command line. They do not fall back to environment variables
-/// here: `Reader` does that, and records where each value came from.
+/// The settings given as command line flags. Falling back to environment variables is left to
+/// `SettingsReader`, which also records where each value came from.
 #[derive(Debug, Default)]
 struct SettingFlags(Flags);
 
@@ -76,7 +76,7 @@ impl AgentFlags {
         self.resolve_for(ResolvePurpose::Agent)
     }
 
-    /// Whether these flags or the environment of this process have a setting for an agent.
+    /// Whether any agent setting is given, by these flags or in the environment of this process.
     pub fn has_settings(&self) -> bool {
         // Ignore Docker's own variables, which its users have in every shell.
         let is_dockers = |name: &str| name.starts_with("DOCKER_") && name != "DOCKER_URL";
@@ -106,8 +106,8 @@ impl AgentFlags {
         )
     }
 
-    /// Like [`Self::resolve_for`], but with the given user directories. A running agent keeps those
-    /// that it started with.
+    /// Like [`Self::resolve_for`], but uses the given user directories instead of looking for them.
+    /// This lets a running agent keep the directories that it started with.
     pub fn resolve_with_directories(
         &self,
         purpose: ResolvePurpose,
@@ -176,7 +176,8 @@ fn without_invisible_edges(value: &str) -> &str {
     }
 }
 
-/// Removes one pair of quotes around the whole value, unless the value has more of them.
+/// Removes a pair of quotes that encloses the whole value. Does nothing if the same quote character
+/// also occurs inside.
 fn strip_quotes(value: &str) -> &str {
     let inner = |quote: char| {
         let inner = value.strip_prefix(quote)?.strip_suffix(quote)?;

@@ -171,8 +171,8 @@ pub struct Config {
     pub warnings: Vec<String>,
     /// Whether a variable with an unknown name seems meant to hold the gossip key or join line.
     pub has_misnamed_key: bool,
-    /// Whether `sidecar join` or `invite` has stored a join line, even if a key in the settings
-    /// takes precedence.
+    /// Whether `sidecar join` or `sidecar invite` has stored a join line (the token for joining the
+    /// cluster). Also true if a gossip key in the settings overrides that line.
     pub has_stored_line: bool,
     /// Directories that replace the defaults for a user other than root.
     pub user_directories: UserDirectories,
@@ -198,9 +198,11 @@ pub enum ValueOrigin {
     Variable(String),
     /// A flag, by its name.
     Flag(&'static str),
-    /// The systemd service: a file and line number, or the unit itself.
+    /// The value was set for the systemd service. Holds the file and line number, or names the unit
+    /// itself.
     Service(String),
-    /// The file with the stored join line, by its path.
+    /// The value comes from the stored join line (the token for joining the cluster). Holds the
+    /// file's path.
     StoredLine(String),
     /// The default for a user other than root; see [`user_directories`].
     UserDirectory,
@@ -254,7 +256,8 @@ pub enum ResolvePurpose {
 pub type Flags = BTreeMap<&'static str, Vec<String>>;
 
 impl Config {
-    /// Returns the seeds, with the settings that errors about joining them refer to.
+    /// Returns the seeds to join, together with the settings that error messages about a failed
+    /// join mention.
     pub fn join_settings(&self) -> cluster_state::join::seeds::Seeds {
         cluster_state::join::seeds::Seeds {
             list: self.seeds.clone(),
@@ -265,7 +268,7 @@ impl Config {
         }
     }
 
-    /// Returns the source of the join line, if there is one.
+    /// Returns where the join line (the token for joining the cluster) came from, if there is one.
     pub fn join_line_source(&self) -> Option<JoinLineSource> {
         match (
             &self.gossip_security.keys,
@@ -419,7 +422,8 @@ impl Config {
 }
 
 impl SettingsReader<'_> {
-    /// Reads the node name. If it defaults to the hostname, that must be a valid node name too.
+    /// Reads the node name, which defaults to `hostname`. In that case the hostname must be a valid
+    /// node name.
     fn read_node_name(&mut self, hostname: &str) -> String {
         let mut name = self.get(&NODE_NAME);
         if !self.has_value(&NODE_NAME) {
@@ -431,7 +435,7 @@ impl SettingsReader<'_> {
     }
 }
 
-/// Returns the seeds in a join line.
+/// Returns the seed hosts that a join token lists.
 pub fn seeds_of(token: &JoinToken) -> Vec<Seed> {
     let addresses = token.seeds.iter().filter_map(|text| parse::host_port(text));
     addresses

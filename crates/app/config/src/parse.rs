@@ -44,7 +44,7 @@ pub type HostPort = (String, Option<u16>);
 /// Reason why a text is invalid.
 #[derive(Debug)]
 pub struct InvalidValue {
-    /// Text that the error quotes; `None` for the whole value.
+    /// The part of the value to quote in the error message; `None` quotes the whole value.
     pub(super) quoted: Option<String>,
     pub(super) expected: String,
 }
@@ -90,7 +90,7 @@ pub(super) fn list<T>(text: &str, expected: &str, parse: fn(&str) -> Option<T>) 
     rejections.is_empty().then_some(items).ok_or(rejections)
 }
 
-/// Parses a list that is valid only as a whole.
+/// Parses a list; `None` if any item is invalid.
 fn parse_all_items<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Vec<T>> {
     parse_list(text).iter().map(|item| parse(item)).collect()
 }
@@ -116,7 +116,8 @@ pub fn optional_text<T: for<'a> From<&'a str>>(text: &str) -> Parsed<Option<T>> 
     Ok(non_empty(text))
 }
 
-/// Returns the text itself if it `is_valid`.
+/// Returns `text` unchanged if `is_valid` is true, and otherwise an error that states what is
+/// `expected`.
 fn accept_if<T: for<'a> From<&'a str>>(text: &str, is_valid: bool, expected: &str) -> Parsed<T> {
     single_value(text, expected, |text| is_valid.then(|| text.into()))
 }

@@ -57,8 +57,8 @@ impl Config {
     }
 }
 
-/// Shows only the settings, as the API does: URLs and commands in the other fields may contain
-/// passwords.
+/// Prints only the list of settings, redacted as in the API. The other fields are omitted because
+/// their URLs and commands may contain passwords.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Config").field(&self.settings).finish()
@@ -135,9 +135,11 @@ pub fn network_namespace() -> Option<String> {
     Some(link.display().to_string())
 }
 
-/// Returns the configuration as JSON: `valid`, and with it every setting with its origin, the
-/// warnings and the comparison with the running agent (`null` if there is none), or all errors.
-/// `service` has the findings about the settings of the systemd service, if there are any.
+/// Returns a JSON report on the configuration, with a `valid` flag.
+///
+/// For a valid configuration, the report has every setting with its origin, the warnings, and the
+/// comparison with the `running` agent (`null` if there is none). For an invalid one, it has all
+/// errors. `service` holds any findings about the settings of the systemd service.
 pub fn config_report_json(
     outcome: &Result<Config, Vec<ConfigError>>,
     running: Option<&impl Serialize>,

@@ -78,7 +78,7 @@ impl<'a> SettingsReader<'a> {
         {
             rejection.quoted = None;
         }
-        // Commands are exempt: the shell that runs them ignores a trailing comment.
+        // Shell commands may end in a comment, because the shell that runs them ignores it.
         if matches!(origin, ValueOrigin::Variable(_))
             && !row.variable.is_command
             && has_comment(&text)
@@ -94,8 +94,9 @@ impl<'a> SettingsReader<'a> {
         parsed.unwrap_or_else(|| (row.parse)(default).expect("invariant: defaults parse"))
     }
 
-    /// Mentions a trailing comment in the value's first error, or else in a warning. A valid value
-    /// is not changed: stripping the comment could, for example, rename a running cluster.
+    /// Reports that a value seems to end in a `#` comment: as a hint in the value's first error, or
+    /// as a warning if the value is valid. The value is left as it is, because stripping the
+    /// comment could, for example, rename a running cluster.
     fn report_comment<T>(&mut self, name: &str, parsed: &mut Parsed<T>) {
         match parsed.as_mut().err().and_then(|errors| errors.first_mut()) {
             Some(rejection) => rejection.expected = format!("{}; {TRAILING_COMMENT_HINT}", rejection.expected),
@@ -183,8 +184,9 @@ impl<'a> SettingsReader<'a> {
     }
 }
 
-/// Whether a `#` begins or ends a word. systemd removes the blanks after a quoted value, so
-/// `"a" # b` arrives as `a# b`.
+/// Whether a value seems to contain a comment, that is, a word that begins or ends with `#`. The
+/// end counts because systemd removes the blanks after a quoted value, so `"a" # b` arrives as `a#
+/// b`.
 fn has_comment(text: &str) -> bool {
     let mut words = text.split_whitespace();
     words.any(|word| word.starts_with('#') || word.ends_with('#'))

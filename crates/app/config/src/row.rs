@@ -25,10 +25,10 @@ pub struct Variable {
     pub default: &'static str,
     /// Description of the setting, for `sidecar help variables`.
     pub help: &'static str,
-    /// Whether the value is a shell command: it keeps its quotes, and the API hides it, as it may
-    /// have a password.
+    /// Whether the value is a shell command. A command keeps its quotes, and the API hides it
+    /// because it may contain a password.
     pub(super) is_command: bool,
-    /// Whether the fallbacks apply if `name` is set but empty.
+    /// Whether an empty variable counts as unset, so that the older names in `fallbacks` are tried.
     pub(super) is_unset_if_empty: bool,
 }
 
@@ -129,7 +129,7 @@ impl Variable {
         self.flag.map_or("", |flag| flag.long)
     }
 
-    /// Returns the name and the fallbacks, by precedence.
+    /// Returns the variable's current name, followed by its older names in order of precedence.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
         [self.name]
             .into_iter()

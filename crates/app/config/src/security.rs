@@ -26,8 +26,8 @@ pub struct ApiConfig {
     pub tls: Option<TlsFiles>,
 }
 
-/// Keys of gossip, the switches for enabling encryption in steps, the label, and the allowed
-/// networks.
+/// Security settings of gossip: the keys, the switches for rolling out encryption step by step, the
+/// message label, and the allowed networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipSecurity {
     /// Source of the gossip keys (`SIDECAR_JOIN`, `SIDECAR_GOSSIP_KEY` or
@@ -116,8 +116,8 @@ impl SettingsReader<'_> {
         }
     }
 
-    /// Rejects `SIDECAR_PRIVATE` without any setting for a gossip key. An invalid key has its own
-    /// error.
+    /// Records an error if `SIDECAR_PRIVATE` is on but no gossip key is configured. An invalid key
+    /// is reported separately.
     pub(super) fn require_key(&mut self) {
         let has_key = self.has_value(&GOSSIP_KEY) || self.has_value(&GOSSIP_KEY_FILE);
         if !has_key && !self.has_value(&JOIN) {

@@ -1,8 +1,8 @@
-//! The settings that systemd passes to the service `sidecar`, and the errors in its environment
+//! The settings that systemd passes to the `sidecar` service, and the errors in its environment
 //! files. No I/O.
 //!
-//! Problems name a file, a line and a known variable. They never repeat a value or an unknown text:
-//! after a missing quote, any of them may contain the join line.
+//! A reported problem names only a file, a line and a known variable. It never quotes a value or
+//! unrecognised text, because a missing quote can make the secret join token part of either.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +19,10 @@ use super::{
     variables::{GOSSIP_KEY, GOSSIP_KEY_FILE, JOIN, VARIABLES, is_setting},
 };
 
-/// The `part` (component name) of this module's problems, and their step name in `sidecar doctor`.
+/// The component name in this module's problem reports. `sidecar doctor` also uses it as the name
+/// of the check.
 pub const PROBLEM_CATEGORY: &str = "settings-file";
-/// The command that applies a changed file.
+/// The command that makes changes to the settings files take effect.
 pub const RESTART_COMMAND: &str = "sudo systemctl restart sidecar";
 /// Variables that give an agent a gossip key.
 const GOSSIP_KEY_VARIABLES: [&str; 3] = [JOIN.name(), GOSSIP_KEY.name(), GOSSIP_KEY_FILE.name()];
@@ -33,7 +34,7 @@ const PROBLEMS_MAX: usize = 32;
 pub struct ServiceSettings {
     /// The variables as systemd passes them to the agent.
     variables: BTreeMap<String, String>,
-    /// File and line of the variables that are not from the unit.
+    /// The file and line that set each variable. Variables from the unit file itself have no entry.
     places: BTreeMap<String, String>,
     /// Problems with lines that have no effect. Lines that set a gossip key are in `ignored_keys`.
     line_problems: Vec<Problem>,
@@ -153,7 +154,7 @@ impl ServiceSettings {
         !(self.places.is_empty() && self.line_problems.is_empty() && self.ignored_keys.is_empty())
     }
 
-    /// Returns where the gossip key that the service receives is set.
+    /// Returns the location of the setting from which the systemd service gets its gossip key.
     pub fn effective_key_location(&self) -> Option<&str> {
         let name = GOSSIP_KEY_VARIABLES
             .into_iter()
@@ -161,7 +162,8 @@ impl ServiceSettings {
         Some(self.location_of(name))
     }
 
-    /// Returns where a gossip key is written, whether or not that line has an effect.
+    /// Returns the location of a line that is meant to set a gossip key, even if systemd ignores
+    /// that line.
     pub fn written_key_location(&self) -> Option<String> {
         let ignored = self
             .ignored_keys
@@ -182,10 +184,11 @@ impl ServiceSettings {
             .map_or("the unit sidecar.service", String::as_str)
     }
 
-    /// Returns the configuration, with the line of each setting as its origin.
+    /// Parses the service's variables into a configuration. Each setting records its file and line
+    /// as its origin.
     ///
     /// # Errors
-    /// Returns all errors at once, without their values.
+    /// Returns all errors at once, with the offending values left out.
     pub fn resolve(
         &self,
         hostname: &str,
@@ -212,7 +215,8 @@ impl ServiceSettings {
         outcome
     }
 
-    /// Returns the problems of the invalid values among `errors`, and of the lines without effect.
+    /// Returns a problem for each invalid setting in `errors`, and for each line of the environment
+    /// files that has no effect.
     pub fn problems(&self, errors: &[ConfigError]) -> Vec<Problem> {
         let invalid = errors.iter().map(|ConfigError { name, expected, .. }| {
             let (what, remedy) = match self.variables.contains_key(name) {
@@ -243,7 +247,7 @@ impl ServiceSettings {
             IgnoreReason::NoText(_) => None,
             // Another line sets a key, so this is just an old key kept as a comment.
             IgnoreReason::Comment if has_key => None,
-            // Only warn: the line that takes effect may be the right one.
+            // Another line sets a key and may well be the intended one, so only warn.
             _ if has_key => Some(
                 problem
                     .fix("keep only the correct line")
@@ -259,9 +263,12 @@ impl ServiceSettings {
         }
     }
 
-    /// Returns the settings whose values differ from the environment of the running agent, each
-    /// with its line. A variable that only the agent has counts as removed if the files
-    /// `are_modified` since it started; otherwise it has another source.
+    /// Returns the settings whose values differ from the environment of the `running` agent, each
+    /// with its file and line.
+    ///
+    /// A variable that only the running agent has is reported as removed if the files were modified
+    /// since the agent started (`are_modified`). Otherwise it must have come from elsewhere, and is
+    /// ignored.
     pub fn changed_settings(
         &self,
         running: &BTreeMap<String, String>,
@@ -303,8 +310,8 @@ pub(super) fn is_key_for_unknown_name(name: &str, value: &str) -> bool {
 }
 
 fn intended_key_variable(name: &str) -> Option<&'static str> {
-    // Compare with all names, not just the keys: SIDECAR_ZOEN is close to SIDECAR_JOIN, but closer
-    // to SIDECAR_ZONE.
+    // Find the closest of all setting names, not just of those that set a gossip key. For example,
+    // SIDECAR_ZOEN is close to SIDECAR_JOIN, but closer to SIDECAR_ZONE.
     let names = VARIABLES.iter().flat_map(|variable| variable.names());
     let closest = Vocabulary::from_iter(names).closest(name);
     closest.filter(|closest| GOSSIP_KEY_VARIABLES.contains(closest))
@@ -316,7 +323,7 @@ fn intended_variable(line: &str) -> Option<&'static str> {
         return Some(JOIN.name());
     }
     let (before, value) = line.split_once('=')?;
-    // The packaged settings file has an example line without a key.
+    // Skip empty values and the placeholder from the example line in the packaged settings file.
     if ["", "…"].contains(&value.trim()) {
         return None;
     }

@@ -14,11 +14,12 @@ use net::{connector::Address, http_client::without_credentials};
 
 use super::{SettingsReader, parse::name_pattern, variables::*};
 
-/// Variables with the address of the API server, which the kubelet sets in every container. This
-/// server has TLS.
+/// Variables with the address of the Kubernetes API server, which the kubelet sets in every
+/// container. That address always uses TLS.
 const IN_CLUSTER_HOST_VARIABLE: &str = "KUBERNETES_SERVICE_HOST";
 const IN_CLUSTER_PORT_VARIABLE: &str = "KUBERNETES_SERVICE_PORT";
-/// Ports on which an explicitly configured API server uses TLS. Go Sidecar knows only the first.
+/// Ports on which an explicitly configured Kubernetes API server is assumed to use TLS. Go Sidecar
+/// assumes that only for 443.
 const KUBERNETES_TLS_PORTS: [u16; 2] = [443, 6443];
 
 /// Discovery sources of this host's services.
@@ -40,11 +41,13 @@ impl SettingsReader<'_> {
         }
     }
 
-    /// Reads the endpoint of the Docker daemon, and the variables of Docker's command line.
+    /// Reads the endpoint of the Docker daemon from `DOCKER_URL`, and its TLS settings from the
+    /// same variables as the Docker CLI.
     pub(super) fn read_docker_endpoint(&mut self) -> EngineEndpoint {
         let home = self.environment.get("HOME").filter(|home| !home.is_empty());
         let encryption = match (self.get(&DOCKER_TLS_VERIFY), self.get(&DOCKER_CERT_PATH)) {
-            // An https address without these variables uses the system's certificate authorities.
+            // Without the TLS variables, an `https://` URL still uses TLS, with the system's root
+            // certificates.
             (false, None) => Encryption::None,
             (_, directory) => Encryption::Tls {
                 certificates: directory.or_else(|| Some(Path::new(home?).join(".docker"))),
@@ -95,10 +98,11 @@ impl SettingsReader<'_> {
         config
     }
 
-    /// Returns the API server, and whether it has TLS.
+    /// Returns the address of the Kubernetes API server, and whether it uses TLS.
     fn kubernetes_server(&mut self) -> (Address, bool) {
         let (host, port) = (self.get(&K8S_KUBE_API_IP), self.get(&K8S_KUBE_API_PORT));
-        // Hide credentials: if Kubernetes is unused, even an invalid value is printed.
+        // Strip credentials from the recorded value. When Kubernetes discovery is off, an invalid
+        // value is not rejected and would be printed.
         let setting = self.setting(&K8S_KUBE_API_IP);
         setting.value = without_credentials(&setting.value);
         let of_pod = [IN_CLUSTER_HOST_VARIABLE, IN_CLUSTER_PORT_VARIABLE]

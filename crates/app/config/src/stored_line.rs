@@ -1,5 +1,5 @@
-//! The join line in the state directory as a source of settings. It acts as `SIDECAR_JOIN` unless
-//! the settings have a gossip key.
+//! Applies the join line (the token for joining the cluster) that is stored in the state directory.
+//! It acts like `SIDECAR_JOIN`, unless the settings already have a gossip key.
 
 use std::{collections::BTreeMap, io, path::Path};
 
@@ -50,7 +50,8 @@ impl Config {
                 config
             }
             Ok(Some(_)) => resolve(environment)?,
-            // The directory may belong to another user, or not be a directory at all.
+            // An OS error is not fatal: the state directory may belong to another user, or not be a
+            // directory at all.
             Err(error) if error.raw_os_error().is_some() => {
                 let mut config = resolve(environment)?;
                 if !has_key && directory.join(JOIN_LINE_FILE_NAME).exists() {

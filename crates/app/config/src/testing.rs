@@ -9,7 +9,8 @@ pub fn environment(variables: &[(&str, &str)]) -> BTreeMap<String, String> {
     variables.iter().map(owned).collect()
 }
 
-/// Resolves the variables on the host `web-01`. Of two with one name, the later one counts.
+/// Builds a configuration from these variables, for a host named `web-01`. If a name occurs twice,
+/// the later value wins.
 pub fn resolve(variables: &[(&str, &str)]) -> Result<Config, Vec<ConfigError>> {
     Config::resolve(&Flags::new(), &environment(variables), "web-01")
 }

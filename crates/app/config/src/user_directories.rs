@@ -28,7 +28,8 @@ use super::{
 /// The origin that `sidecar config` and the API show for a setting that uses a user directory.
 pub const ORIGIN_LABEL: &str = "default without root";
 
-/// The directories that replace the defaults. Those that are `None` replace nothing.
+/// The per-user directories that a non-root agent uses instead of the system-wide defaults. `None`
+/// keeps the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UserDirectories {
     /// The state directory, in place of the default of `SIDECAR_STATE_DIR`.
@@ -39,14 +40,14 @@ pub struct UserDirectories {
     pub warnings: Vec<String>,
 }
 
-/// The paths that may replace each default, best first.
+/// Candidate paths for a non-root agent's state and HAProxy directories, in order of preference.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct CandidateDirectories {
     state: Vec<PathBuf>,
     haproxy: Vec<PathBuf>,
 }
 
-/// What this process can read in a state directory.
+/// What a state directory contains, as far as this process can read it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StateDirectoryContents {
     /// There is no state, or it belongs to another user's agent and its secrets are unreadable.
@@ -65,7 +66,8 @@ impl UserDirectories {
         config: impl FnOnce() -> Option<Config>,
         environment: &BTreeMap<String, String>,
     ) -> Self {
-        // Root never uses user directories: `sudo` may keep its caller's variables.
+        // Root never uses per-user directories, because under `sudo` the environment may still
+        // point to the calling user's.
         if is_root {
             return Self::default();
         }
@@ -123,9 +125,10 @@ impl UserDirectories {
         (locked, locks)
     }
 
-    /// Returns whether a command may store gossip keys in the user's directory while no agent runs.
-    /// If the default directory exists, the user probably means root's agent, and a new key would
-    /// create a second cluster.
+    /// Returns whether a command may store gossip keys in the user's state directory while no agent
+    /// is running. It may if that directory already has keys, or if there is no system-wide state
+    /// directory. Otherwise the user probably means root's agent, and a new key would create a
+    /// second cluster.
     pub fn may_hold_keys(&self) -> bool {
         let has_keys =
             |path: &PathBuf| StateDirectoryContents::inspect(path) == StateDirectoryContents::Keys;
@@ -179,12 +182,13 @@ impl StateDirectoryContents {
         Self::Nothing
     }
 
-    /// Returns whether the user's directory, with state `own`, should replace an unwritable default
-    /// directory with this state.
+    /// Returns whether to use the user's state directory instead of the unwritable system-wide one.
+    /// `self` describes the contents of the system-wide directory, and `own` those of the user's.
     fn is_replaced_by(self, own: Self) -> bool {
         match self {
             Self::Nothing => true,
-            // Starting an agent once as root must not take the user's agent out of its cluster.
+            // Prefer the user's keys. A single run as root leaves state without keys behind, which
+            // must not take the user's agent out of its cluster.
             Self::WithoutKeys => own == Self::Keys,
             Self::Keys => false,
         }
@@ -192,7 +196,8 @@ impl StateDirectoryContents {
 }
 
 impl Config {
-    /// Replaces the defaults by these directories. A variable takes precedence.
+    /// Replaces the default state and HAProxy directories with the user's. Directories that were
+    /// configured explicitly are kept.
     pub(super) fn with_directories(mut self, directories: &UserDirectories) -> Self {
         if let Some(path) = self.replace_default(STATE_DIR.name(), directories.state.as_deref()) {
             self.state_dir = Some(path);
@@ -221,7 +226,8 @@ impl Config {
             .is_some_and(|setting| setting.origin == ValueOrigin::Default)
     }
 
-    /// Returns the loopback address, if the agent cannot add `bind_ip` and does not need it.
+    /// Returns the loopback address to use instead of `bind_ip`, if that address is unavailable and
+    /// this agent may do without it. `None` means that `bind_ip` stays.
     pub fn loopback_fallback(&self, bind_ip: IpAddr) -> Option<IpAddr> {
         (self.accepts_loopback() && !bind_address::is_available(bind_ip))
             .then(|| bind_address::loopback_of_same_family(bind_ip))
@@ -244,8 +250,9 @@ pub fn user_state_directory(environment: &BTreeMap<String, String>) -> Option<Pa
     )
 }
 
-/// Returns the base directory in variable `name`. The XDG specification ignores relative paths, and
-/// the path must also be valid as a setting, because commands receive it as one.
+/// Returns the directory in the environment variable `name`. Relative paths are ignored, as the XDG
+/// specification demands. So are paths that are invalid as a setting, because the path is passed to
+/// commands as one.
 fn base_directory(environment: &BTreeMap<String, String>, name: &str) -> Option<PathBuf> {
     let path = environment.get(name)?;
     let is_valid =

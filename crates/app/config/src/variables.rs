@@ -27,8 +27,8 @@ use super::{
     row::{FlagArgument::*, Row, Variable, row},
 };
 
-/// Declares a typed constant for each row, which
-/// [`SettingsReader::get`](super::SettingsReader::get) takes, and lists all rows.
+/// Declares one typed constant per setting, to be passed to
+/// [`SettingsReader::get`](super::SettingsReader::get), and the list of all settings.
 macro_rules! table {
     ($($constant:ident: $value:ty = $row:expr;)*) => {
         $(pub const $constant: Row<$value> = $row;)*
@@ -258,11 +258,12 @@ table! {
         .help("Path of the health check for services that specify none");
     GOSSIP_INTERVAL: Duration = row("SIDECAR_GOSSIP_INTERVAL", "200ms", interval)
         .help("Time between gossip rounds");
-    // 3 is the default of Go Sidecar's gossip library.
+    // A value of 0 selects 3, the default of Go Sidecar's gossip library.
     GOSSIP_MESSAGES: usize = row("SIDECAR_GOSSIP_MESSAGES", "15",
         |text| Ok(non_zero(number(text, 0..=1000)?).unwrap_or(3)))
         .help("Maximum number of packets to one host per round; 0 means 3");
-    // 79 s is Go Sidecar's lifespan of an alive record, minus 1 s.
+    // A value of 0 selects 79 s, one second less than the time after which Go Sidecar expires a
+    // live record.
     PUSH_PULL_INTERVAL: Duration = row("SIDECAR_PUSH_PULL_INTERVAL", "20s",
         |text| Ok(time_limit(text)?.unwrap_or(Duration::from_secs(79))))
         .help("Time between full state exchanges with a random host; 0 means 79s");
@@ -286,9 +287,9 @@ table! {
 pub(super) const IGNORED_GO_VARIABLES: &[&str] = &[
     // Go Sidecar reads this variable but never uses it.
     "SIDECAR_DEBUG",
-    // Discovery follows events and never sleeps.
+    // Ignored because discovery is driven by events and does not poll.
     "SIDECAR_DISCOVERY_SLEEP_INTERVAL",
-    // `SIDECAR_LOGGING_LEVEL` applies to everything.
+    // Ignored because `SIDECAR_LOGGING_LEVEL` sets the level of all components.
     "ENVOY_LOGGING_LEVEL",
 ];
 
@@ -321,8 +322,8 @@ const COMMON_VARIABLES: [&str; 11] = [
     LOGGING_LEVEL.name(),
 ];
 
-/// Headings of the other settings in the help, each with the first row of the table that it applies
-/// to.
+/// Section headings in `sidecar help variables`, each paired with the first variable of its
+/// section. The common settings are listed separately, before these sections.
 const HELP_SECTION_HEADINGS: [(&str, &str); 12] = [
     (CLUSTER_NAME.name(), "Cluster"),
     (GOSSIP_KEY.name(), "Encryption and access"),

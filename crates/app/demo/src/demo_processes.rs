@@ -39,7 +39,7 @@ struct SampleServiceSpec {
     service_port: u16,
     port: u16,
     hosts: &'static [u8],
-    /// The ServicePort that the sample calls for each request.
+    /// ServicePort of another service that this one calls for each request.
     calls: Option<u16>,
 }
 
@@ -84,7 +84,7 @@ fn gossip_address(host: u8) -> SocketAddr {
     SocketAddr::new(host_ip(host).into(), port)
 }
 
-/// Returns the command that starts this program from any directory.
+/// Returns the shell command with which the user can run this binary from any directory.
 fn sidecar_command() -> anyhow::Result<String> {
     let binary = std::env::current_exe().context("cannot find this binary")?;
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -113,7 +113,7 @@ pub(super) fn node_name(host: u8) -> String {
 }
 
 impl DemoProcesses {
-    /// Writes the static files and starts the processes.
+    /// Writes each host's static services file, and starts the sample services and the agents.
     pub(super) fn start() -> anyhow::Result<Self> {
         let directory = std::env::temp_dir().join(format!("sidecar-demo-{}", std::process::id()));
         fs::create_dir_all(&directory)
@@ -158,11 +158,12 @@ impl DemoProcesses {
             ("SIDECAR_HTTP_BIND", api_address(host).to_string()),
             ("SIDECAR_BIND_IP", ip.to_string()),
             ("SIDECAR_PROXY", "builtin".to_owned()),
-            // All agents would use the same address for xDS.
+            // Disable the xDS server, since all agents would try to bind the same address.
             ("ENVOY_USE_GRPC_API", "false".to_owned()),
             ("SIDECAR_DISCOVERY", "static".to_owned()),
             ("STATIC_CONFIG_FILE", file.display().to_string()),
-            // The default directory belongs to the machine's own agent.
+            // Keep no state on disk: the default directory may belong to an agent installed on this
+            // machine.
             ("SIDECAR_STATE_DIR", String::new()),
         ];
         self.spawn_child(format!("agent {}", node_name(host)), &[], &environment)
@@ -335,7 +336,8 @@ fn bind_error(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> anyh
     )
 }
 
-/// Returns the static file of one host, in Go Sidecar's schema.
+/// Returns the JSON file that declares one host's services for static discovery, in Go Sidecar's
+/// format.
 fn static_file_json(host: u8) -> String {
     let targets: Vec<serde_json::Value> = SAMPLE_SERVICES
         .iter()

@@ -19,7 +19,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of one JSON value in the stream; the demo's are smaller.
 const WATCH_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Sends the instances that `agent` reports after each change, until the receiver is closed.
+/// Watches the agent at `address`, and sends its list of instances to `reports_tx` after each
+/// change. Runs until the receiver is closed.
 pub(super) async fn run(agent: usize, address: SocketAddr, reports_tx: mpsc::Sender<AgentReport>) {
     while !reports_tx.is_closed() {
         let mut connected = false;

@@ -29,7 +29,8 @@ const CHILD_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// # Errors
 /// If an address is missing, a port is in use, or a child cannot be started.
 pub async fn run() -> anyhow::Result<()> {
-    // Handle signals before there is anything to clean up.
+    // Install the signal handlers first, so that a signal cannot leave child processes or files
+    // behind.
     let mut signals = Signals::listen()?;
     // SIGHUP means that the terminal was closed.
     let mut hangups_rx = signals.reloads_tx.subscribe();

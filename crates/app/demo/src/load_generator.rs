@@ -9,8 +9,8 @@ use crate::sample_service::{client, responds};
 
 /// Interval between requests to a service that does not respond yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The hosts that generate load, each with its interval between requests. The first host has none,
-/// so that the user's requests to it visibly go round-robin.
+/// The hosts whose proxies receive generated requests, each with the interval between requests.
+/// Host 1 is left out, so that the user's own requests through it visibly go round-robin.
 const LOAD_HOSTS: [(u8, Duration); 2] = [
     (2, Duration::from_millis(150)),
     (3, Duration::from_millis(300)),
@@ -19,7 +19,8 @@ const LOAD_HOSTS: [(u8, Duration); 2] = [
 /// Returns once every service responds through the proxy of every host.
 pub(super) async fn wait_until_served() {
     let client = client();
-    // "hello" calls "world", and a call that comes too early counts as an error.
+    // Wait for "world" first: "hello" calls it, and a call that comes too early would show up as an
+    // error.
     for service_port in [WORLD_SERVICE_PORT, HELLO_SERVICE_PORT] {
         for host in HOST_NUMBERS {
             let url = service_url(host, service_port);
@@ -30,7 +31,7 @@ pub(super) async fn wait_until_served() {
     }
 }
 
-/// Sends requests until the program ends.
+/// Spawns tasks that send requests to the "hello" service until the program ends.
 pub(super) fn start() {
     for (host, pause) in LOAD_HOSTS {
         sys::task::spawn(send_requests(service_url(host, HELLO_SERVICE_PORT), pause));

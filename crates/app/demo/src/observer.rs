@@ -1,5 +1,5 @@
-//! Comparison of all agents' views: one line per change, with the time from the first agent that
-//! reported it to the last. Pure.
+//! Compares what the agents report, and produces one line per change with the time that it took to
+//! spread from the first agent to the last. No I/O.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -34,8 +34,8 @@ struct PendingChange {
 pub(super) struct PropagationObserver {
     names: Vec<String>,
     views: Vec<Option<InstanceStatuses>>,
-    /// Whether every agent has responded once. Before that, "all agents" would mean the first one
-    /// to start.
+    /// Whether every agent has reported at least once. Until then, a change that only the first
+    /// agent has seen would count as seen by all.
     complete: bool,
     /// The last status that all agents agreed on, by the instance's host and ID.
     agreed: HashMap<(String, String), Status>,
@@ -90,7 +90,8 @@ impl PropagationObserver {
         (is_settled && alive).then_some(self.agreed.len())
     }
 
-    /// Returns lines for the changes that every responding agent reports by now.
+    /// Removes the pending changes that every responding agent now reports, and returns a line to
+    /// print for each.
     fn completed_changes(&mut self, at: Instant) -> Vec<String> {
         let answering = self.views.iter().flatten().count();
         if !self.complete || answering == 0 {
@@ -102,8 +103,8 @@ impl PropagationObserver {
             _ => format!("all {answering} hosts"),
         };
         let completed = self.pending.extract_if(.., |key, pending| {
-            // Gossip of a restarted agent may reach the others before its own first report arrives
-            // here.
+            // Wait for a restarted agent's own first report. The other agents may learn of its
+            // instances by gossip before that report arrives here.
             let mut agents = self.names.iter().zip(&self.views);
             let is_awaited = pending.to == Status::Alive
                 && agents.any(|(name, view)| *name == key.0 && view.is_none());
@@ -128,7 +129,8 @@ impl PropagationObserver {
     }
 }
 
-/// Returns the label of a status. In the demo, instances stop only together with their hosts.
+/// Returns the display label of a status. A stopped instance is labelled as lost with its host,
+/// since that is the only way an instance stops in the demo.
 fn status_label(status: Status) -> String {
     InstanceStatus::from(status).display_name(true).to_owned()
 }

@@ -44,8 +44,8 @@ struct NewHealth {
     status: u16,
 }
 
-/// Serves until SIGTERM or SIGINT. The first process of a container ignores them unless it installs
-/// handlers.
+/// Serves until SIGTERM or SIGINT arrives. Installs handlers for both, because PID 1 in a container
+/// would otherwise ignore them.
 ///
 /// # Errors
 /// If a URL is invalid, the address cannot be bound, or signal handlers cannot be installed.
@@ -92,7 +92,7 @@ pub(crate) async fn responds(client: &HttpClient, url: &str) -> bool {
 
 async fn respond(State(service): State<Arc<SampleService>>) -> String {
     for url in &service.calls {
-        // A failure is not passed on: in the demo, the loss of one agent would look like lost
+        // Ignore a failed call. Otherwise, stopping one agent in the demo would look like failed
         // requests on all hosts.
         responds(&service.client, url).await;
     }

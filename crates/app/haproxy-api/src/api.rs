@@ -43,7 +43,6 @@ impl HandlerState {
         sys::lock(&self.mirror)
     }
 
-    /// Returns the router.
     pub(super) fn router(self) -> Router {
         Router::new()
             .route("/update", post(handle_update))
@@ -55,7 +54,7 @@ impl HandlerState {
 }
 
 async fn handle_update(Shared(api): Shared<HandlerState>, body: Bytes) -> Response {
-    // Parsing a document of many megabytes blocks.
+    // Parse on a blocking thread, because the document may have many megabytes.
     let read = sys::task::spawn_blocking(move || {
         PostedState::read(&String::from_utf8_lossy(&body), Instant::now())
     });

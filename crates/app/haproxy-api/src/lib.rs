@@ -52,13 +52,14 @@ use self::{
 
 /// Timeout for open requests during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum interval between fetches after a possibly missed change.
+/// Minimum interval between two fetches of the state when the agent posts its changes. In that
+/// mode, a fetch only makes up for a post that may have been missed.
 const REFETCH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs until a signal stops it.
+/// Runs `sidecar haproxy-api` until a signal stops it.
 ///
 /// # Errors
-/// If its port is in use.
+/// If the HTTP server's port is in use.
 pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()> {
     for warning in &settings.warnings {
         tracing::warn!("{warning}");
@@ -162,7 +163,8 @@ async fn refetch_loop(
     }
 }
 
-/// Publishes each new state with its routes. HAProxy stays unchanged until the first one.
+/// Publishes each new state to the HAProxy driver, together with the routes derived from it.
+/// HAProxy is left unchanged until the first state arrives.
 async fn publish_views(
     api: HandlerState,
     mut changes_rx: mpsc::Receiver<()>,

@@ -1,7 +1,7 @@
-//! The newest catalog state received from the agent, and the snapshot built from it. Pure.
+//! The newest catalog state received from the agent, and the snapshot built from it. No I/O.
 //!
 //! A fetched state is always current, but a posted state was only current when it was sent. Posts
-//! may arrive out of order, so one that is older than the known state is ignored.
+//! may arrive out of order, so a post that is older than the known state is ignored.
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
@@ -28,7 +28,7 @@ pub(super) struct DecodedState {
 #[derive(Debug)]
 pub(super) struct PostedState {
     pub(super) state: DecodedState,
-    /// The changed instance, as received.
+    /// The instance whose change triggered the post, as raw JSON.
     service: Option<Value>,
 }
 
@@ -64,7 +64,7 @@ pub(super) enum ApplyOutcome {
 pub(super) struct StateMirror {
     subscribed: BTreeSet<String>,
     current: Option<DecodedState>,
-    /// The instance that the last accepted post reported.
+    /// The JSON of the instance whose change triggered the last accepted post.
     pub(super) last_service_changed: Value,
     /// Number of accepted states.
     pub(super) accepted_count: u64,
@@ -181,8 +181,9 @@ impl StateMirror {
         self.current.as_ref().map(DecodedState::alive_count)
     }
 
-    /// Returns the snapshot that HAProxy serves, if there is a state: the subscribed services. Its
-    /// version is the number of accepted states.
+    /// Returns the snapshot that HAProxy serves, which contains only the subscribed services;
+    /// `None` until a state has been received. The snapshot's version is the number of states
+    /// accepted so far.
     pub(super) fn snapshot(&self) -> Option<Snapshot> {
         let mut snapshot = self.current.as_ref()?.snapshot.clone();
         if !self.subscribed.is_empty() {
@@ -209,7 +210,7 @@ impl StateMirror {
         self.current.as_ref().map(|current| current.text.as_str())
     }
 
-    /// Returns the timestamp of the current state, or the Unix epoch.
+    /// Returns when the current state last changed; the Unix epoch if no state has been received.
     pub(super) fn last_changed(&self) -> Timestamp {
         let current = self.current.as_ref();
         current.map_or(Timestamp::EPOCH, |current| current.last_changed)

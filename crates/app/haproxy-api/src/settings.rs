@@ -57,12 +57,13 @@ pub struct Settings {
     pub log_level: tracing::Level,
     /// Address at which HAProxy serves services.
     pub bind_ip: IpAddr,
-    /// Settings of HAProxy.
+    /// Settings of the HAProxy driver.
     pub haproxy: HaproxyConfig,
     /// URL of the full state, fetched at the start and after a possibly missed change; `None`
     /// disables fetches.
     pub state_url: Option<String>,
-    /// `HOST:PORT` of the agent to follow; `None` waits for posted states.
+    /// `HOST:PORT` of the agent to watch for changes. If `None`, this process waits for an agent to
+    /// post its state.
     pub follow: Option<String>,
     /// Services that HAProxy serves; empty for all.
     pub subscribe: Vec<String>,

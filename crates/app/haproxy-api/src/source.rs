@@ -22,8 +22,8 @@ pub(super) const WATCH_IDLE_MAX: Duration = Duration::from_secs(180);
 /// Retry backoff. The original haproxy-api waits 5 s; a maximum of 1 s costs little, and notices a
 /// restarted agent sooner.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
-/// Time allowed for a restarted agent to learn the cluster state, if it does not report readiness.
-/// Go Sidecar does not report it, and joins within this time.
+/// How long a restarted agent gets to learn the cluster state, if that agent has no readiness
+/// endpoint. Go Sidecar has none, and joins the cluster within this time.
 const AGENT_SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// Error of a fetch.
@@ -56,8 +56,8 @@ pub(super) struct StateClient {
     url: String,
     /// When the agent started responding; `None` while it is unreachable.
     responding_since: Option<Instant>,
-    /// Whether the agent was ever unreachable. If not, it started before this process and is
-    /// assumed to know the cluster state.
+    /// Whether the agent was ever unreachable. If it never was, the agent started before this
+    /// process, and is assumed to know the cluster state.
     was_unreachable: bool,
 }
 
@@ -71,8 +71,8 @@ impl StateClient {
         }
     }
 
-    /// Fetches the agent's state, and checks that it may replace the current one, which has
-    /// `previous` healthy instances.
+    /// Fetches the agent's state. `previous` is the number of healthy instances in the current
+    /// state; it is used to reject the incomplete state of an agent that has just restarted.
     pub(super) async fn fetch(
         &mut self,
         previous: Option<usize>,
@@ -109,8 +109,8 @@ impl StateClient {
         Ok(document)
     }
 
-    /// Returns `true` if the agent reports that it is ready, and `false` if it does not report
-    /// readiness.
+    /// Asks the agent whether it is ready. Returns `true` if it is, and `false` if the agent has no
+    /// readiness endpoint. Fails with [`FetchError::NotReady`] while the agent is still starting.
     async fn check_readiness(&self) -> Result<bool, FetchError> {
         let Some(url) = sibling_url(&self.url, "/ready") else {
             return Ok(false);

@@ -1,4 +1,5 @@
-//! Service ports of containers that publish no port. Only an agent's built-in proxy reaches those.
+//! Warnings about ServicePorts whose container port is not published on the host. HAProxy cannot
+//! reach such ports; only an agent's built-in proxy can.
 
 use catalog::{Protocol, Service};
 use problem::Problem;

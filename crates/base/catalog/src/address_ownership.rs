@@ -29,7 +29,7 @@ pub struct PrivateContainer {
 pub enum AddressOwnership {
     /// The Docker daemon has not confirmed the address, so it may belong to any container.
     Unknown,
-    /// The address is the container's while all of these exist.
+    /// The container owns the address for as long as the listed bridge port and process exist.
     Known {
         /// The host's end of the container's veth pair, if it is on a bridge. Docker deletes it
         /// before freeing the address.
@@ -46,8 +46,8 @@ pub struct BridgePort {
     /// The interface index. The kernel assigns these in increasing order within each network
     /// namespace.
     pub index: u32,
-    /// Hash of the name, which distinguishes the interface from one with the same index in a later
-    /// namespace.
+    /// Hash of the interface's name. It tells this interface apart from one that has the same index
+    /// in a recreated network namespace.
     name_hash: u64,
     /// Interface index of the bridge.
     pub bridge: u32,

@@ -49,7 +49,8 @@ pub struct AddressChange {
 }
 
 impl AddressChange {
-    /// Compares the public service ports in two records of a running instance.
+    /// Returns the public ServicePorts whose address differs between two records of a running
+    /// instance.
     pub fn between(before: &Service, after: &Service) -> Vec<Self> {
         if before.is_tombstone() || after.is_tombstone() {
             return Vec::new();

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClaimState, Port, Protocol, ProxyMode, Service};
 
-/// A claim on a ServicePort by those instances of a service that share one proxy mode.
+/// A service's claim on a ServicePort. Instances of the service that use different proxy modes make
+/// separate claims.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PortClaim {
     /// Protocol of the port.
@@ -71,10 +72,11 @@ impl PortClaim {
 pub enum ClaimantGroup {
     /// The instances of this service that claim any port.
     OfService(String),
-    /// The instances of this service that are part of a project. They claim its name, and need no
-    /// ServicePort.
+    /// The instances of this service that are part of a Compose project. They are reached by the
+    /// service's name, and need no ServicePort.
     InProject(String),
-    /// The instances that hold this port, or use it while the host of its previous owner is down.
+    /// The instances that own this ServicePort, including those that only use it while the previous
+    /// owner's host is down.
     Holding(Protocol, u16),
     /// The instances whose claim on this port has no effect yet, because it conflicts with another.
     Waiting(Protocol, u16),
@@ -148,7 +150,8 @@ impl ClaimIndex {
         entries.map(|(_, key)| &**key)
     }
 
-    /// Whether an existing instance has a conflicting claim, in any state.
+    /// Whether any instance that is not a tombstone has a claim that conflicts with `claim`, be
+    /// that claim in effect or waiting.
     pub(crate) fn has_conflict(&self, claim: &PortClaim) -> bool {
         let claims = self.claims.range(claim.first_of_port()..);
         let mut of_port = claims.take_while(|(other, _)| other.has_same_port(claim));

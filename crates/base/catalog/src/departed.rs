@@ -34,8 +34,8 @@ pub enum Departure {
     Left,
 }
 
-/// A former member. Its JSON form is stored, and sent to other agents: keys are added, never
-/// changed.
+/// A host that has died or left the cluster. Its JSON form is stored on disk and sent to other
+/// agents, so keys may be added but never changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DepartedHost {
     /// The host's name.
@@ -55,7 +55,8 @@ pub struct DepartedHost {
     pub instances: Vec<Arc<Service>>,
 }
 
-/// Deserializes instance records, skipping invalid ones: knowing of the host's death matters more.
+/// Deserializes instance records and skips invalid ones, so that one bad record does not discard
+/// the whole report of a host's death.
 fn deserialize_valid_records<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<Arc<Service>>, D::Error> {
@@ -73,8 +74,9 @@ impl DepartedHost {
 
     /// Whether this entry has newer information about the host than `other`.
     ///
-    /// A death counts from the last contact, not from when it was noticed: an agent that is cut off
-    /// declares hosts dead that have meanwhile left cleanly.
+    /// A death is dated by the last contact with the host, not by when it was noticed. An agent
+    /// that is cut off declares hosts dead that have meanwhile left cleanly, and the clean
+    /// departure must win.
     pub fn supersedes(&self, other: &Self) -> bool {
         self.recency_key() > other.recency_key()
     }

@@ -17,8 +17,8 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 use crate::{Port, Service, Status, Timestamp};
 
-/// Number of buckets in a digest. With 100,000 records, a single difference costs the exchange of
-/// about a hundred of them.
+/// Number of buckets in a digest. Hosts exchange all records of a bucket that differs, which is
+/// about a hundred in a catalog of 100,000.
 pub const BUCKET_COUNT: usize = 1024;
 /// Size of an encoded digest, in bytes.
 pub const DIGEST_BYTES: usize = BUCKET_COUNT * size_of::<u64>();
@@ -36,12 +36,13 @@ impl IdentityHash {
     }
 
     fn bucket(self) -> usize {
-        // The remainder is below 1024.
+        // The cast is lossless, because the remainder is below 1024.
         (self.0 % BUCKET_COUNT as u64) as usize
     }
 
-    /// Hash of this record's status and timestamp; never 0, which stands for a record that is not
-    /// in the digest. `updated` is `None` for records that get a new timestamp with every refresh.
+    /// Hashes the instance's identity with its status and timestamp. The result is never 0, because
+    /// 0 means "not in the digest". Pass `None` as `updated` for records whose timestamp changes
+    /// with every refresh.
     pub(crate) fn state_hash(self, status: Status, updated: Option<Timestamp>) -> u64 {
         let mut bytes = [0; 25];
         bytes[..8].copy_from_slice(&self.0.to_le_bytes());
@@ -52,11 +53,12 @@ impl IdentityHash {
     }
 }
 
-/// Buckets per page. A change copies one page if the digest shares it with a clone.
+/// Number of buckets in one copy-on-write page. A change copies only the affected page, and only if
+/// a clone shares it.
 const BUCKETS_PER_PAGE: usize = 32;
 
-/// Digest of all live records; see the module documentation. A clone shares all pages of buckets
-/// that do not change.
+/// A fixed-size summary of all live records, with which two hosts check whether their catalogs
+/// match. The buckets are stored in pages, which clones share until one of them changes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Digest {
     pages: [Arc<[u64; BUCKETS_PER_PAGE]>; BUCKET_COUNT / BUCKETS_PER_PAGE],
@@ -117,7 +119,7 @@ impl Digest {
         Some(digest)
     }
 
-    /// Replaces a record's previous hash (0: none) by its current one.
+    /// Replaces a record's hash in its bucket. A hash of 0 means that the record is absent.
     pub(crate) fn replace(&mut self, identity: IdentityHash, before: u64, now: u64) {
         let bucket = identity.bucket();
         Arc::make_mut(&mut self.pages[bucket / BUCKETS_PER_PAGE])[bucket % BUCKETS_PER_PAGE] ^=

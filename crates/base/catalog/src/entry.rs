@@ -23,7 +23,7 @@ pub(crate) enum HostMembership {
     /// No member of this name was ever seen: its records arrived first, or the host runs no agent.
     Unknown,
     Up(ExpiryPolicy),
-    /// Dead or left.
+    /// The host has died or left the cluster.
     Down,
 }
 
@@ -33,7 +33,8 @@ pub(crate) enum RecordValidity {
     Valid,
     /// The record was not refreshed in time.
     Overdue,
-    /// The record's host has returned with a new agent, which has not re-announced it yet.
+    /// The record's host has returned with a restarted agent, which has not announced the instance
+    /// again yet.
     Unverified,
 }
 
@@ -51,7 +52,7 @@ pub(crate) struct RecordEntry {
 }
 
 impl RecordEntry {
-    /// Creates the entry that replaces `before`.
+    /// Creates an entry for `record`. `before` is the entry that it replaces, if any.
     pub(crate) fn new(
         record: Arc<Service>,
         presence: HostMembership,
@@ -109,12 +110,13 @@ impl RecordEntry {
         self.visible_record().is_tombstone() && !self.record.is_tombstone()
     }
 
-    /// Returns whether readers see the instance without its ports.
+    /// Returns whether snapshots hide the instance's ports, because its host exceeds the port
+    /// limit.
     pub(crate) fn hides_ports(&self) -> bool {
         self.visible_record().port_list().len() != self.record.port_list().len()
     }
 
-    /// Returns the record as written, unless readers see a tombstone.
+    /// Returns the stored record; `None` if snapshots show it as a tombstone.
     pub(crate) fn live_record(&self) -> Option<&Arc<Service>> {
         (!self.visible_record().is_tombstone()).then_some(&self.record)
     }
@@ -128,8 +130,8 @@ impl RecordEntry {
         derived && Arc::ptr_eq(&self.record, &other.record)
     }
 
-    /// Hash of this record for the digest; 0 if snapshots show a tombstone, which digests leave
-    /// out.
+    /// Returns this record's hash for the digest. Returns 0 if snapshots show a tombstone, because
+    /// digests leave tombstones out.
     pub(crate) fn digest_hash(&self, identity: IdentityHash, presence: HostMembership) -> u64 {
         if self.visible_record().is_tombstone() {
             return 0;
@@ -141,9 +143,9 @@ impl RecordEntry {
         )
     }
 
-    /// How long after its receipt the record is due: a live record then expires, and a tombstone is
-    /// deleted. `None` if the record has no deadline of its own, because its host is down or needs
-    /// no refreshes.
+    /// Returns the time from the record's receipt until its deadline. At the deadline, a live
+    /// record expires and a tombstone is deleted. `None` if the record has no deadline, because its
+    /// host is down or needs no refreshes.
     pub(crate) fn lifetime(&self, presence: HostMembership) -> Option<Duration> {
         match presence {
             HostMembership::Down => None,

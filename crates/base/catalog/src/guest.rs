@@ -17,8 +17,9 @@ impl GuestScope {
         self.allows_name(&instance.name, instance.project().is_some())
     }
 
-    /// Whether the scope includes the instances of this service. The name alone does not identify a
-    /// project: a container without `ServiceName` is named after its image, such as `grafana/loki`.
+    /// Whether the scope includes the instances of this service. `is_in_project` is needed because
+    /// a slash in the name does not imply a project: a container without `ServiceName` is named
+    /// after its image, such as `grafana/loki`.
     pub fn allows_name(&self, service: &str, is_in_project: bool) -> bool {
         let project = service.rsplit_once('/').filter(|_| is_in_project);
         self.includes_name(service)
@@ -31,7 +32,7 @@ impl GuestScope {
     }
 }
 
-/// `all services`, or `mail, shop`.
+/// Formats the scope as `all services`, or as a list such as `mail, shop`.
 impl fmt::Display for GuestScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.is_empty() {

@@ -60,18 +60,21 @@ pub struct HomeDecision {
     pub reason: HomeReason,
     /// Time of the decision, by the clock of the host that made it. For display only.
     pub since: Timestamp,
-    /// Number of members that the deciding host saw. In a tie, the larger side of a partition wins.
+    /// Number of cluster members that the deciding host saw. Between two decisions of the same
+    /// generation, the one from the larger side of a network partition wins.
     pub members: usize,
-    /// Whether a later decision was made in knowledge of this one.
+    /// Whether a later decision has knowingly replaced this one. A decision that lost without being
+    /// replaced indicates a conflict.
     #[serde(default)]
     pub is_replaced: bool,
-    /// The deciding host, and the client if that was on another machine. For display only; agents
-    /// before 0.6.0 drop it.
+    /// The name of the host that made the decision, plus the client if the request came from
+    /// another machine. For display only. Agents before 0.6.0 drop this field.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
 }
 
-/// The latest decisions on which host holds a service's data. Never empty; the first one applies.
+/// The most recent decisions about which host holds one service's data. The list is never empty,
+/// and its first decision is in effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Home(Vec<HomeDecision>);
 
@@ -83,13 +86,13 @@ pub struct Homes(BTreeMap<String, Home>);
 /// Metadata recorded with a home decision: who made it, why and when.
 #[derive(Debug, Clone, Copy)]
 pub struct HomeDecisionMetadata<'a> {
-    /// See [`HomeDecision::by`].
+    /// Who made the decision; see [`HomeDecision::by`].
     pub by: &'a str,
-    /// See [`HomeDecision::reason`].
+    /// Why the decision was made.
     pub reason: HomeReason,
-    /// See [`HomeDecision::since`].
+    /// Time of the decision; see [`HomeDecision::since`].
     pub now: Timestamp,
-    /// See [`HomeDecision::members`].
+    /// Number of cluster members that the deciding host sees; see [`HomeDecision::members`].
     pub members: usize,
 }
 
@@ -137,8 +140,8 @@ impl HomeDecision {
         }
     }
 
-    /// Whether `other` is the same decision: the same home in the same generation, even if made by
-    /// different hosts.
+    /// Whether both decisions name the same home in the same generation. It does not matter which
+    /// hosts made them.
     fn is_same(&self, other: &Self) -> bool {
         (self.generation, &self.host) == (other.generation, &other.host)
     }
@@ -154,8 +157,8 @@ impl HomeDecision {
     }
 
     fn merge_duplicate(&mut self, same: &Self) {
-        // Keep one of the two decisions instead of mixing their fields, so that the resulting
-        // precedence is that of a real decision.
+        // Keep one of the two duplicates whole. Mixing their fields could produce a precedence that
+        // neither decision had.
         let order = |one: &Self| {
             (
                 one.precedence_key(),
@@ -188,13 +191,13 @@ impl Home {
         self.decision().host.as_deref()
     }
 
-    /// Other hosts that were made the home by conflicting decisions, without knowledge of the
-    /// current one.
+    /// Returns the other hosts that were made the home by a conflicting decision: one that lost to
+    /// the current decision, although neither was made with knowledge of the other.
     pub fn conflicting_hosts(&self) -> Vec<&str> {
         self.other_hosts(|decision| !decision.is_replaced)
     }
 
-    /// Other hosts that were the home, the latest first.
+    /// Returns the other hosts that were once the service's home, most recent first.
     pub fn former_hosts(&self) -> Vec<&str> {
         self.other_hosts(|_| true)
     }
@@ -229,7 +232,7 @@ impl Home {
 }
 
 impl Homes {
-    /// Whether there is no decision.
+    /// Whether no home decision is recorded for any service.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -249,14 +252,14 @@ impl Homes {
         self.0.iter().map(|(service, home)| (&**service, home))
     }
 
-    /// All services that have a home, with its host.
+    /// Returns a `(service, host)` pair for each service that has a home.
     pub fn hosts(&self) -> impl Iterator<Item = (&str, &str)> {
         self.iter()
             .filter_map(|(service, home)| Some((service, home.host()?)))
     }
 
-    /// Whether an instance must not get traffic because it has its own volume but is not on its
-    /// service's home.
+    /// Whether an instance must not get traffic, because it stores data locally but runs on another
+    /// host than the service's home.
     pub fn excludes_from_routing(&self, instance: &Service) -> bool {
         instance.traits.needs_home()
             && self
@@ -350,8 +353,8 @@ impl Homes {
         let mut home = Home(Vec::new());
         home.merge(decisions);
         if self.0.len() >= HOMES_MAX {
-            // The table is full, so evict an entry without a host. Do that only for a new entry
-            // that has a host: otherwise agents would keep replacing one hostless entry with
+            // The table is full, so evict a service whose home was cleared. Do so only if the new
+            // entry names a host. Otherwise agents would keep replacing one cleared entry with
             // another.
             let forgotten = self.iter().find(|(_, other)| other.host().is_none());
             let forgotten = forgotten.filter(|_| home.host().is_some());
@@ -363,7 +366,8 @@ impl Homes {
     }
 }
 
-/// Sorts and bounds a table read from a file or a peer.
+/// Builds the table from data read from a file or a peer. Sorts the decisions and enforces the size
+/// limits.
 impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
     fn from(table: BTreeMap<String, Vec<HomeDecision>>) -> Self {
         let mut homes = Self::default();

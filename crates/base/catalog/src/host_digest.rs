@@ -26,7 +26,8 @@ const FLAGS_MASK: u64 = FLAG_WITH_TIMESTAMPS | FLAG_HOST_DOWN;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HostDigest {
     stamped: u64,
-    /// Hash without timestamps, for hosts that set a new timestamp with every refresh.
+    /// Hash of the records without their timestamps. Used for hosts that change the timestamp with
+    /// every refresh.
     unstamped: u64,
 }
 
@@ -69,7 +70,8 @@ pub struct HostDigests {
 }
 
 impl HostDigests {
-    /// Encodes each host's name hash and root, little-endian.
+    /// Encodes each host as two little-endian numbers: the hash of its name, and the root hash of
+    /// its records.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut hosts: Vec<_> = self.hosts.iter().collect();
         hosts.sort_unstable();
@@ -127,15 +129,16 @@ impl Snapshot {
         match self.members.get(&*host.name) {
             Some(ExpiryPolicy::Membership) => FLAG_WITH_TIMESTAMPS,
             Some(ExpiryPolicy::Refresh) => 0,
-            // The host is not a member but not known to be dead, so its records need refreshes.
+            // The host is neither a member nor known to be dead. Its records need refreshes, so
+            // they are hashed without timestamps.
             None if host.live_records().next().is_some() => 0,
             None => FLAG_HOST_DOWN | FLAG_WITH_TIMESTAMPS,
         }
     }
 
-    /// Selects the records to send to the peer with these per-host digests, and the hosts for which
-    /// to request records. An agent sends no records of a host that it considers dead, so those are
-    /// not requested from the peer.
+    /// Compares a peer's per-host digests with the local records. Returns the records to send to
+    /// the peer, and the hosts whose records to request from it. Hosts that the peer considers dead
+    /// are not requested, because it would send no records for them.
     pub fn compare_host_digests(&self, theirs: &HostDigests) -> HostDigestComparison {
         let mut comparison = HostDigestComparison::default();
         let mut unseen = theirs.hosts.clone();
@@ -150,7 +153,7 @@ impl Snapshot {
                     comparison.wanted.push(host_hash);
                 }
             }
-            // Adds nothing if the host is considered dead.
+            // If this agent considers the host dead, it has no live records to offer.
             comparison.offered.extend(host.live_records().cloned());
         }
         let missing = unseen

@@ -1,9 +1,9 @@
-//! Per-host limits on instances and ports, and the counts to check them.
+//! Per-host limits on instances and ports, and the counts needed to check them.
 //!
 //! Every port adds to the routes, listeners and API responses. If a host has too many ports,
-//! snapshots show its instances with the most ports without any, until the rest fit the limit. The
-//! stored records are not changed. Digests therefore still match those of hosts that enforce no
-//! limit, and the ports reappear as soon as there is capacity.
+//! snapshots hide all ports of some instances, starting with the instances that have the most,
+//! until the rest fit the limit. The stored records are not changed. Digests therefore still match
+//! those of hosts that enforce no limit, and the ports reappear as soon as there is capacity.
 //!
 //! If a host has too many instances, the records with the highest IDs are dropped.
 //!
@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use crate::{Service, Timestamp};
 
-/// Maximum number of instances on one host. Large enough for one static file of the maximum size to
-/// replace another.
+/// Maximum number of instances on one host. It leaves room for the old and new instances while a
+/// static services file of the maximum size is replaced.
 pub const HOST_INSTANCES_MAX: usize = 25_000;
 /// Maximum total number of ports over all instances of one host.
 pub const HOST_PORTS_MAX: usize = 32_768;

@@ -1,4 +1,4 @@
-//! Local state of the host that this process runs on, as far as its routes depend on it.
+//! Facts about the local host that are needed to compute its routes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,18 +30,19 @@ pub struct LocalHost {
     /// Ports that this host's containers publish. Includes stopped containers, which need their
     /// ports free to start again.
     pub published: BTreeSet<(Protocol, u16)>,
-    /// Whether the Docker daemon has yet to list the published ports. Routes computed before then
-    /// could let HAProxy or Envoy bind a port that a container needs.
+    /// Whether the agent is still waiting for Docker's list of published ports. Routes computed
+    /// without that list could let HAProxy or Envoy bind a port that a container needs.
     pub awaits_published_ports: bool,
-    /// ServicePorts of a container that is about to start and might publish the same port numbers,
-    /// until it is known whether it does.
+    /// The ServicePorts of containers that are about to start. Such a container might publish the
+    /// same port numbers, so they stay in this set until its published ports are known.
     pub pending_service_ports: BTreeSet<u16>,
     /// Whether packets to a port of the bind address can be redirected to another port.
     pub can_redirect: bool,
     /// Whether the kernel can steer connections on the bind address to a proxy socket that listens
     /// on a different port.
     pub can_steer: bool,
-    /// Ports of the agent itself. Containers may use them at the bind address.
+    /// The ports on which the agent itself listens. Containers may connect to them at the bind
+    /// address.
     pub agent_ports: Vec<u16>,
     /// Names of the members to which this host cannot connect.
     pub unreachable: BTreeSet<String>,
@@ -57,7 +58,8 @@ pub struct LocalHost {
     pub containers: BTreeMap<String, PrivateContainer>,
     /// Addresses that this host announces for the DNS names in its static file, by lower-case name.
     pub static_addresses: BTreeMap<String, IpAddr>,
-    /// The names in `static_addresses` that are this host's own and resolve to a loopback address.
+    /// The DNS names in `static_addresses` that refer to this host itself and resolve to a loopback
+    /// address.
     pub own_names: BTreeSet<String>,
     /// The addresses at which unhealthy static instances with DNS names failed their latest health
     /// check, by instance ID.
@@ -83,8 +85,8 @@ impl LocalHost {
         self.address != Some(ip) && (self.bind == Some(ip) || self.bridge_addresses.contains(&ip))
     }
 
-    /// Whether `ip` is this host's address in the cluster, or the interface address that replaces
-    /// it behind NAT.
+    /// Whether `ip` is this host's advertised address or, on a host behind NAT, the local interface
+    /// address that corresponds to it.
     pub fn is_own_address(&self, ip: IpAddr) -> bool {
         self.address == Some(ip) || self.local_ports.values().any(|local| *local == ip)
     }
@@ -110,8 +112,8 @@ impl LocalHost {
         Some(container.map_or(AddressOwnership::Unknown, |container| container.residence))
     }
 
-    /// The network namespaces from which connections must be opened, by their containers' announced
-    /// address.
+    /// Returns the local containers that can only be reached from inside their own network
+    /// namespace, as pairs of announced address and namespace.
     pub fn namespaces(&self) -> impl Iterator<Item = (IpAddr, NetworkNamespace)> {
         let containers = self.containers.values();
         containers.filter_map(|container| Some((container.ip, container.namespace?)))

@@ -12,27 +12,28 @@ pub struct LocalProjects {
     /// Services for which a stand-in (the local placeholder for a remote service) may still be
     /// waiting, by `PROJECT/SERVICE`. Each maps to all known services of its project.
     pub pending: BTreeMap<String, BTreeSet<String>>,
-    /// The services in `pending` whose stand-in has never been healthy, so that Compose does not
-    /// start their dependents.
+    /// The services in `pending` whose stand-in has never been healthy. Compose does not start the
+    /// containers that depend on them.
     pub blocking: BTreeSet<String>,
     /// Services with a running stand-in, by `PROJECT/SERVICE`.
     pub stand_ins: BTreeSet<String>,
     /// Services that a running container calls, but whose stand-in (the local placeholder container
     /// that forwards those calls) is stopped or missing.
     pub absent_stand_ins: BTreeSet<String>,
-    /// Services with the label `SidecarDirect` and a running caller, each with the short IDs of its
-    /// running containers.
+    /// Services that have the label `SidecarDirect` and are called by a running container. Each
+    /// maps to the short IDs of the service's running containers.
     pub direct: BTreeMap<String, Vec<String>>,
 }
 
-/// A running container that this host's placement does not cover.
+/// A running Compose container that was not started as part of this host's placement (the services
+/// assigned to it).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnplacedContainer {
     /// The container's name.
     pub container: String,
     /// Whether the container may store data.
     pub has_data: bool,
-    /// How the container's service relates to the placement.
+    /// Whether the container's service is assigned to this host, to another one, or to none.
     pub coverage: PlacementStatus,
 }
 
@@ -40,15 +41,17 @@ pub struct UnplacedContainer {
 /// Except for `Tool`, the container was started without the override file of `sidecar compose`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlacementStatus {
-    /// The service is placed on this host.
+    /// The service is assigned to this host.
     PlacedHere,
-    /// The service is placed on other hosts.
+    /// The service is assigned to other hosts.
     PlacedElsewhere,
-    /// The placement does not know the service, or only other containers show that a placement
-    /// exists.
+    /// The project has a placement, but the service is not known to be placed on any host. Also
+    /// used if no placement is stored, but other containers of the project were started with one.
     Unknown,
-    /// The service is in a Compose profile, and meant for `docker compose run`.
+    /// The service belongs to a Compose profile, and is meant for one-off use with `docker compose
+    /// run`.
     Tool,
-    /// The project used to have a placement, which may have been removed on purpose.
+    /// The project no longer has a placement (services assigned to this host). It may have been
+    /// removed on purpose.
     FormerPlacement,
 }

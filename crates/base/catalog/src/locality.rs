@@ -1,6 +1,7 @@
 //! Zones and regions of hosts, and a service's preference for nearby instances.
 
-/// Zone and region of a host. An empty name means unknown, and matches no other.
+/// Zone and region of a host. An empty name means unknown, and never counts as matching another
+/// host's zone or region.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Locality {
     /// Availability zone, such as `eu-west-1a`.

@@ -14,19 +14,19 @@ pub enum MemberKind {
     Foreign,
 }
 
-/// What keeps a host's records from expiring.
+/// The rule that decides how long a host's records stay valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpiryPolicy {
     /// Records are valid as long as their host is a member. Applies to agents of this
     /// implementation.
     Membership,
-    /// Each record must be refreshed within its lifespan. Applies to Go Sidecar, and to records
-    /// under a name that is not a member's.
+    /// Each record expires unless it is refreshed within its lifespan. Applies to Go Sidecar hosts,
+    /// and to records whose host is not a gossip member.
     Refresh,
 }
 
 impl MemberKind {
-    /// Returns what keeps this member's records from expiring.
+    /// Returns the policy by which the records of this kind of member expire.
     pub fn expiry_policy(self) -> ExpiryPolicy {
         match self {
             Self::Ours => ExpiryPolicy::Membership,

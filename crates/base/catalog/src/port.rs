@@ -71,16 +71,20 @@ pub struct Port {
     pub claim_state: ClaimState,
 }
 
-/// State of the claim of a ServicePort, the strongest first.
+/// Whether a service gets to use the ServicePort that it claims. The variants are ordered from
+/// strongest to weakest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum ClaimState {
-    /// The service has the port. Also the state of all claims of older agents and Go Sidecars.
+    /// The service owns the ServicePort. Claims from older agents and Go Sidecar always have this
+    /// state.
     #[default]
     Holding,
-    /// The service has the port until the host of the previous owner returns. Older agents drop
-    /// this claim state from records that they pass on, since they must route the port.
+    /// The service uses the ServicePort temporarily, until the previous owner's host returns. Older
+    /// agents must route such a port, so it is gossiped as an ordinary one, and they drop this
+    /// state when they relay the record.
     Acting,
-    /// The claim has no effect: the port or the mode belongs to other instances.
+    /// The claim has no effect, because another service owns the ServicePort, or other instances of
+    /// this service use a different proxy mode.
     Waiting,
 }
 
@@ -111,7 +115,8 @@ pub enum PortAccess {
     Public,
     /// The port is private, and other hosts reach it through a tunnel.
     Tunnel,
-    /// The port is private, and its host has no key for tunnels. Such ports come last in a record.
+    /// The port is reachable only on its own host: it is private, and the host has no key for
+    /// tunnels. Such ports come last in a record.
     Local,
 }
 
@@ -203,7 +208,8 @@ impl Port {
                 claim_state,
                 ..entry.clone()
             };
-            // Any other spelling stays as it is, so that the record is passed on unchanged.
+            // Decode the entry only if encoding the port reproduces it exactly. Otherwise keep it
+            // as it is, so that the record is relayed unchanged.
             (*port.to_gossip_entry()? == entry).then_some(port)
         };
         unwrapped().unwrap_or(entry)

@@ -1,22 +1,23 @@
-//! List of the latest changed records, newest first. Consecutive snapshots share its links, so a
-//! reader finds the changes between two snapshots without a comparison of all records.
+//! A linked list of the most recently changed records, newest first. Consecutive snapshots share
+//! its nodes, so a reader can find the changes between two snapshots without comparing all records.
 
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
-/// Bounds for the length at which the list is discarded and restarted. After a restart, the next
-/// snapshot comparison must visit all records of the changed hosts, so the list may grow longer for
-/// a host with many records.
+/// Lower and upper bound on the maximum length of the list. A full list is discarded and restarted,
+/// which forces the next snapshot comparison to visit all records of the changed hosts. That costs
+/// more for a host with many records, so such a host gets a higher maximum.
 const LIST_LENGTH_BOUNDS: RangeInclusive<usize> = 64..=1024;
-/// The maximum length of the list grows by one for this many records of the host.
+/// The list may hold one change for every this many records of the changed host, within
+/// [`LIST_LENGTH_BOUNDS`].
 const RECORDS_PER_LINK: usize = 8;
 
-/// Link of the list: a record that was stored or removed.
+/// A node in the linked list of recent changes. It identifies a record that was stored or removed.
 #[derive(Debug)]
 pub(crate) struct RecentChange {
     host: Arc<str>,
     id: Arc<str>,
     older: Option<Arc<Self>>,
-    /// Length of the list, from this link to the oldest one.
+    /// Number of nodes from this one to the oldest, inclusive.
     length: usize,
 }
 
@@ -39,8 +40,9 @@ impl RecentChange {
         }));
     }
 
-    /// Host and ID of each record that changed after the list was `older`. `None` if `newer` does
-    /// not continue that list.
+    /// Returns the host and ID of each record that changed between two versions of the list.
+    /// Returns `None` if `newer` does not extend `older`, for example because the list was
+    /// restarted.
     pub(crate) fn changed_between<'a>(
         older: Option<&Arc<Self>>,
         newer: Option<&'a Arc<Self>>,

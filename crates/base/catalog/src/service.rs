@@ -124,8 +124,8 @@ pub struct Service {
     /// Share of the traffic relative to other instances of the service, 1 to 255; see
     /// [`Service::weight`]. Go Sidecar neither writes nor forwards it.
     pub weight: Option<u8>,
-    /// Preference of the service's clients for near instances. Like the weight, Go Sidecar neither
-    /// writes nor forwards it.
+    /// Whether the service's clients prefer nearby instances. Go Sidecar neither writes nor
+    /// forwards this field.
     pub locality: Option<LocalityPolicy>,
     /// Tags with further properties, which all agent versions relay unchanged.
     pub traits: Tags,

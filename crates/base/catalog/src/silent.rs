@@ -16,9 +16,9 @@ use std::{
 
 use crate::Service;
 
-/// How long a host that was declared dead counts as silent, that is, as likely to return. Covers an
-/// outage of 8 s: that ends up to 5 s after the host is declared dead, and gossip needs a few more
-/// seconds to refute the dead reports of both sides.
+/// How long a host that was declared dead is still expected to return. This covers an outage of 8
+/// s: such an outage ends up to 5 s after the host is declared dead, and gossip needs a few more
+/// seconds until both sides have refuted the reports of their death.
 pub const SILENCE_GRACE: Duration = Duration::from_secs(10);
 
 /// Time allowed for a host that was wrongly declared dead to refute that in gossip.
@@ -27,10 +27,10 @@ const REFUTATION_TIME: Duration = Duration::from_secs(2);
 /// Stage of the grace period for a silent host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SilenceStage {
-    /// The dead report may be false: a host that returns from an outage gossips that the hosts it
-    /// could not reach are dead.
+    /// The report of the host's death may be false. A host that returns from an outage gossips that
+    /// the hosts it could not reach are dead.
     Alleged,
-    /// The host has not refuted its death.
+    /// The host did not refute the report of its death in time.
     Confirmed,
 }
 

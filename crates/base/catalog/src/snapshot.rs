@@ -31,13 +31,16 @@ pub struct HostRecords {
     pub last_updated: Timestamp,
     /// Time of the last change to the host's records that was more than a refresh.
     pub last_changed: Timestamp,
-    /// See [`Snapshot::newest_dropped_tombstone`].
+    /// Newest timestamp of a tombstone that was dropped early; see
+    /// [`Snapshot::newest_dropped_tombstone`].
     pub(crate) dropped_until: Option<Timestamp>,
-    /// Tombstones by timestamp and ID, whether received or derived because a refresh is overdue.
+    /// The timestamp and instance ID of each tombstone, oldest first. Includes records that only
+    /// appear as tombstones because their refresh is overdue.
     pub(crate) tombstones: RedBlackTreeSetSync<(Timestamp, Arc<str>)>,
     pub(crate) entries: RedBlackTreeMapSync<Arc<str>, RecordEntry>,
     pub(crate) digest: HostDigest,
-    /// Count of the records that readers do not see as tombstones, with their ports as written.
+    /// The number of the host's instances that are not tombstones, and of their ports. Ports that
+    /// are hidden because of the port limit count too.
     pub(crate) load: HostLoad,
     /// The first record, in `port_limit_rank` order, whose ports are hidden because the host
     /// exceeds its port limit. The ports of all later records are hidden too.
@@ -73,8 +76,8 @@ impl HostRecords {
         self.entries.get(id).map(RecordEntry::visible_record)
     }
 
-    /// Instances by ID as their own host wrote them, without those that appear as tombstones only
-    /// because the host is dead or the record expired.
+    /// Returns the records as their own host wrote them, ordered by ID. Omits records that have
+    /// expired, and all live records if the host is dead.
     pub fn origin_records(&self) -> impl Iterator<Item = &Arc<Service>> {
         let written = self
             .entries
@@ -95,13 +98,13 @@ impl HostRecords {
 pub struct Snapshot {
     /// Version counter that increases with every update of the state, including mere refreshes.
     pub version: u64,
-    /// Counter that increases whenever an instance changes in more than its timestamp. Consumers
-    /// that reconcile compare this number.
+    /// Counter that increases whenever an instance changes in more than its timestamp. Readers
+    /// compare it with the last value they saw to find out whether they have work to do.
     pub changes: u64,
     /// Hosts by name. Each of them has at least one record.
     pub hosts: RedBlackTreeMapSync<Arc<str>, Arc<HostRecords>>,
-    /// Gossip members not known to be dead, this host included, each with the rule that keeps its
-    /// records valid.
+    /// The gossip members that are not known to be dead, including this host. Each name maps to the
+    /// policy by which that member's records expire.
     pub members: RedBlackTreeMapSync<Arc<str>, ExpiryPolicy>,
     /// Former members, by name. None of them is in `members`.
     pub departed: RedBlackTreeMapSync<Arc<str>, Arc<DepartedHost>>,
@@ -109,7 +112,8 @@ pub struct Snapshot {
     pub silent: Arc<BTreeMap<Arc<str>, Arc<SilentHost>>>,
     /// Zones and regions of the members that have announced them.
     pub localities: RedBlackTreeMapSync<Arc<str>, Arc<Locality>>,
-    /// Hosts that accept tunnels: members, and hosts in `silent`.
+    /// The hosts that accept tunnel connections, by name. Includes current members, and hosts that
+    /// were only just declared dead (see `silent`).
     pub tunnel_hosts: RedBlackTreeMapSync<Arc<str>, TunnelHost>,
     /// Counter that increases with every change of `members`, `localities` and `tunnel_hosts`.
     pub topology: u64,
@@ -183,14 +187,14 @@ impl Snapshot {
         self.hosts.values().flat_map(|host| host.services())
     }
 
-    /// The last known instances of hosts that were just declared dead and may still return.
-    /// [`Snapshot::services`] has their tombstones.
+    /// Returns the last known instances of hosts that were just declared dead and may still return.
+    /// [`Snapshot::services`] lists the same instances as tombstones.
     pub fn silent_instances(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.silent.values().flat_map(|host| &host.instances)
     }
 
-    /// Like [`Snapshot::services`], and also the instances of dead hosts whose records have been
-    /// deleted, or have never reached this agent. These are tombstones.
+    /// Like [`Snapshot::services`], but adds tombstones for the instances of dead hosts whose
+    /// records were deleted or never reached this agent.
     pub fn services_including_departed(&self) -> impl Iterator<Item = &Arc<Service>> {
         let of_dead_hosts = self.departed.values().flat_map(|host| &host.instances);
         let order = |left: &&Arc<Service>, right: &&Arc<Service>| {
@@ -229,8 +233,8 @@ impl Snapshot {
         (!entry.is_derived_tombstone()).then_some(&entry.record)
     }
 
-    /// Digest root without this host's records, as seen by a cluster of which this host is not a
-    /// member.
+    /// Returns the root hash of the digest with this host's own records left out. A cluster in
+    /// which this host is not a member computes its root hash in that way.
     pub fn digest_root_of_other_hosts(&self) -> u64 {
         let own = self.hosts.get(&self.hostname).into_iter();
         let own = own.flat_map(|host| &host.entries).map(|(id, entry)| {
@@ -247,8 +251,9 @@ impl Snapshot {
         self.hosts.get(hostname)?.dropped_until
     }
 
-    /// Instances that differ from an older snapshot, in both versions, ordered by host and ID.
-    /// After a few changes, the cost depends on their number alone.
+    /// Returns the old and new version of each instance that differs from the `older` snapshot,
+    /// ordered by host and ID. If there were only a few changes, the cost does not depend on the
+    /// size of the catalog.
     pub fn changes_since<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
         match RecentChange::changed_between(older.recent.as_ref(), self.recent.as_ref()) {
             Some(changed) => self.diff_instances(older, &changed),
@@ -273,7 +278,8 @@ impl Snapshot {
     }
 
     /// Computes the differences from `older` by visiting every host, and every instance of the
-    /// hosts that differ. Shared parts are recognised by their address.
+    /// hosts that differ. Hosts and records that both snapshots share are skipped by pointer
+    /// comparison.
     pub(crate) fn all_differences<'a>(&'a self, older: &'a Self) -> Vec<InstanceDiff<'a>> {
         let mut differences = Vec::new();
         let by_name = |a: &&Arc<HostRecords>, b: &&Arc<HostRecords>| a.name.cmp(&b.name);

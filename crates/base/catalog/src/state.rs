@@ -44,8 +44,8 @@ pub const RECORD_AGE_MAX: Duration = Duration::from_secs(3 * 3600 + 60);
 /// them.
 pub const FUTURE_TIMESTAMP_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// The time of an input, on both clocks: timestamps are compared with the wall clock, ages are
-/// measured with the monotonic one.
+/// The current time on both clocks. Record timestamps are compared with the wall clock, and ages
+/// are measured with the monotonic clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {
     /// Wall-clock time.
@@ -57,7 +57,8 @@ pub struct Now {
 /// Author of a record, which determines how far the record is trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordAuthor {
-    /// This host wrote the record. Its timestamps are accepted even if its clock was set back far.
+    /// This host wrote the record. Its timestamp is always accepted, even if the local clock was
+    /// set far back.
     Own,
     /// A peer sent the record. A timestamp far in the future is rejected. A draining instance stays
     /// draining when it is reported alive, because Go Sidecar never gossips a drain and its next
@@ -88,8 +89,8 @@ pub enum RecordRejection {
     /// The record's timestamp is more than [`FUTURE_TIMESTAMP_MAX`] in the future.
     #[error("its stamp {0} is more than 10 min in the future; check that host's clock")]
     Future(Timestamp),
-    /// The instance is unknown, and the record is not newer than
-    /// [`Snapshot::newest_dropped_tombstone`].
+    /// The record may be outdated: its instance is unknown, and a newer tombstone may have been
+    /// dropped (see [`Snapshot::newest_dropped_tombstone`]).
     #[error("its stamp {0} is older than a dropped tombstone, and its host has not confirmed it")]
     Unconfirmed(Timestamp),
     /// The record's host already has [`HOST_INSTANCES_MAX`](crate::HOST_INSTANCES_MAX) other
@@ -98,12 +99,11 @@ pub enum RecordRejection {
     TooManyInstances,
 }
 
-/// All records this host knows. One task owns the state; all other tasks read
+/// All records that this host knows. One task owns the state; all other tasks read
 /// [`CatalogState::snapshot`].
 ///
-/// A clone costs a few reference counts, regardless of the number of records, and shares everything
-/// with the original until one of them changes; then the two differ only in the path to that
-/// change.
+/// Cloning only increments a few reference counts, regardless of the number of records. A later
+/// change copies just the tree nodes that lead to the changed record.
 #[derive(Debug, Clone)]
 pub struct CatalogState {
     view: Snapshot,
@@ -114,7 +114,7 @@ pub struct CatalogState {
 }
 
 impl CatalogState {
-    /// An empty state, seen from `hostname`.
+    /// Creates an empty state for the local host `hostname`.
     pub fn new(hostname: &str, cluster_name: &str) -> Self {
         Self {
             view: Snapshot::empty(hostname, cluster_name),
@@ -124,7 +124,7 @@ impl CatalogState {
         }
     }
 
-    /// Returns a clone that belongs to another host.
+    /// Returns a clone of the state with `hostname` as the local host.
     pub fn clone_for_host(&self, hostname: &str) -> Self {
         let mut other = self.clone();
         other.view.hostname = hostname.into();
@@ -187,8 +187,8 @@ impl CatalogState {
                 Arc::make_mut(&mut record).status = Status::Draining;
             }
         } else if host.is_some_and(|host| host.dropped_until >= Some(record.updated)) {
-            // The instance is unknown, but a dropped tombstone may have ended it. Only its host
-            // knows whether it exists.
+            // The instance is unknown, but it may have been removed by a tombstone that was since
+            // dropped. Only the instance's own host knows whether it still exists.
             if record.is_tombstone() {
                 return Ok(MergeOutcome::Known);
             }
@@ -212,8 +212,8 @@ impl CatalogState {
         let presence = self.host_membership(&name);
         let updated = record.updated;
         if presence == HostMembership::Down {
-            // Keep the host marked as down for a full tombstone lifespan from now. If that mark
-            // expired first, this record would appear as alive.
+            // Keep the host marked as down for a full tombstone lifespan from now. If the mark
+            // expired before this record does, the record would appear to be alive.
             let forgotten = now.monotonic + TOMBSTONE_LIFESPAN;
             self.deadlines.set(&name, None, Some(forgotten));
             self.remove_changed_silent_instance(&record);
@@ -221,7 +221,8 @@ impl CatalogState {
         let mut changes = self.update_host(&name, (presence, presence), updated, |update| {
             update.put(record, RecordValidity::Valid, now.monotonic);
         });
-        // `update_host` marks all changes as derived, but this one comes from a record.
+        // `update_host` marks every change as `derived` (inferred by this host), but this change
+        // was caused by a new record.
         let change = changes.pop();
         Ok(MergeOutcome::New(change.map(|change| Change {
             derived: false,
@@ -243,8 +244,8 @@ impl CatalogState {
         let _ = self.apply(record, RecordAuthor::Own, now);
     }
 
-    /// Marks a member as up after it has joined, returned or changed its expiry policy: readers see
-    /// its records again as they are.
+    /// Marks a member as up, after it has joined, returned or changed its expiry policy. Snapshots
+    /// then show its stored records instead of tombstones.
     pub fn member_up(&mut self, name: &str, upkeep: ExpiryPolicy, now: Now) -> Vec<Change> {
         self.mark_up(name, upkeep, None, now)
     }
@@ -279,7 +280,8 @@ impl CatalogState {
         self.unmark_host_silent(&name);
         self.view.topology += 1;
         self.deadlines.set(&name, None, None);
-        // Restarts all lifespans: no refresh could arrive while the host was away.
+        // Restart the lifespan of all the host's records, because no refresh could arrive while it
+        // was down.
         self.reevaluate_host(
             &name,
             (before, HostMembership::Up(upkeep)),
@@ -447,12 +449,14 @@ impl CatalogState {
             .flat_map(|host| host.entries.values().map(|entry| &entry.record))
     }
 
-    /// Whether an existing instance has a conflicting claim, in any state.
+    /// Whether any instance that is not a tombstone has a claim that conflicts with `claim`, be
+    /// that claim in effect or waiting.
     pub fn has_conflict(&self, claim: &PortClaim) -> bool {
         self.claims.has_conflict(claim)
     }
 
-    /// The instances in a group, as readers see them.
+    /// Returns the instances that belong to a group of ServicePort claimants, as snapshots show
+    /// them.
     pub fn claimants(&self, group: ClaimantGroup) -> impl Iterator<Item = &Service> {
         let keys = self.claims.claimants(group);
         keys.filter_map(|(host, id)| self.view.service(host, id).map(Arc::as_ref))
@@ -528,7 +532,8 @@ impl CatalogState {
         change(&mut update);
         let changed = update.changed;
         if !changed.is_empty() {
-            // Each change advances these times, even if its own time is older.
+            // Both `last_changed` timestamps must increase with every change, even if the change
+            // itself has an older timestamp.
             host.last_changed = at.max(host.last_changed.next());
             view.last_changed = at.max(view.last_changed.next());
             view.changes += 1;

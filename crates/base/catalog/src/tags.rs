@@ -26,8 +26,8 @@ const ANY_LOCALITY_TAG: &str = "anywhere";
 const OBSERVED_PORTS_TAG: &str = "observed";
 const REFUSING_PORTS_TAG: &str = "refuses";
 const HELD_BY_DEPLOY_TAG: &str = "held";
-/// The tag behind [`Tags::is_fallback`]. Agents of 0.5.0 also route by it, but set it only until
-/// the check has passed once.
+/// Name of the tag that [`Tags::is_fallback`] reads. Agents of version 0.5.0 also route by this
+/// tag, but they set it only until the health check has passed once.
 const FALLBACK_TAG: &str = "unproven";
 
 /// Space-separated tags of an instance, such as `data` or `project=db,web`. Most instances have
@@ -42,14 +42,15 @@ impl Tags {
         self.value(PROJECT_TAG).is_some()
     }
 
-    /// The services in the project's Compose file, which let a host distinguish projects with the
-    /// same name.
+    /// Returns the names of all services in the project's Compose file. A host uses them to tell
+    /// apart projects with the same name.
     pub fn project_services(&self) -> impl Iterator<Item = &str> {
         let names = self.value(PROJECT_TAG).unwrap_or_default().split(',');
         names.filter(|name| !name.is_empty())
     }
 
-    /// Makes the instance part of a project. `services` has commas between the names.
+    /// Marks the instance as part of a Compose project. `services` is a comma-separated list of the
+    /// project's services.
     pub fn set_project(&mut self, services: &str) {
         self.add(PROJECT_TAG, services);
     }
@@ -81,8 +82,8 @@ impl Tags {
         self.add(DATA_TAG, "");
     }
 
-    /// Whether the instance has data, but its owner still wants it to serve alongside instances on
-    /// other hosts.
+    /// Whether the instance stores its own copy of the data, and the user has chosen to let it
+    /// serve alongside instances on other hosts anyway.
     pub fn is_accepted_data_copy(&self) -> bool {
         self.value(DATA_TAG) == Some(DATA_TAG_COPY_VALUE)
     }
@@ -119,7 +120,8 @@ impl Tags {
         self.add(BACKUP_TAG, "");
     }
 
-    /// Whether open connections to the instances of its service are closed when these fail.
+    /// Whether proxies close open connections to an instance of this service when that instance
+    /// fails.
     pub fn closes_connections(&self) -> bool {
         self.value(CLOSE_CONNECTIONS_TAG).is_some()
     }
@@ -148,8 +150,8 @@ impl Tags {
         }
     }
 
-    /// Whether the instance is published on a loopback address and has `Locality=any`. For other
-    /// instances, `any` is the default.
+    /// Whether the instance has the label `Locality=any` and is published on a loopback address.
+    /// Other instances need no such tag, because `any` is their default.
     pub fn has_any_locality(&self) -> bool {
         self.value(ANY_LOCALITY_TAG).is_some()
     }
@@ -213,8 +215,8 @@ impl Tags {
         self.remove(FALLBACK_TAG);
     }
 
-    /// Whether the instance is draining only because a deploy holds it back. The next agent on its
-    /// host must not restore that as a drain.
+    /// Whether the instance is draining only because a deploy is keeping traffic away from it. A
+    /// restarted agent must not restore this state as if an operator had drained the instance.
     pub fn is_held_by_deploy(&self) -> bool {
         self.value(HELD_BY_DEPLOY_TAG).is_some()
     }
@@ -224,8 +226,8 @@ impl Tags {
         self.add(HELD_BY_DEPLOY_TAG, "");
     }
 
-    /// Whether other hosts must see a failed check during a drain, because it ends connections or
-    /// sessions.
+    /// Whether a failed health check must be announced even while the instance is draining. That is
+    /// the case if a failure makes proxies close connections or move sticky sessions.
     pub fn reports_failure_while_draining(&self) -> bool {
         self.closes_connections() || self.sticky() == Some(StickyMode::OwnCookie)
     }
@@ -277,7 +279,8 @@ impl Tags {
                 .strip_prefix(TAGS_PORT_TYPE_PREFIX)?
                 .into(),
         );
-        // Any other entry stays, so that the record is passed on unchanged.
+        // Remove the entry only if encoding the tags reproduces it exactly. Otherwise keep it, so
+        // that the record is relayed unchanged.
         let entry = traits.to_gossip_entry()?;
         ports.pop_if(|last| *last == entry)?;
         Some(traits)

@@ -7,7 +7,7 @@ use gotemplate::{Object, Record, Time, Value};
 /// Name of the type in Go; error messages quote it, and template functions check for it.
 pub const GO_TYPE_NAME: &str = "*service.Service";
 
-/// Record with its fields converted to template values once.
+/// An instance as templates see it. Its fields are converted to template values once, on creation.
 #[derive(Debug)]
 pub struct TemplateInstance {
     service: Service,
@@ -15,7 +15,7 @@ pub struct TemplateInstance {
 }
 
 impl TemplateInstance {
-    /// Template value of this record.
+    /// Converts an instance record into a template value.
     pub fn new(service: &Service) -> Self {
         let fields = Record::new(
             GO_TYPE_NAME,
@@ -118,12 +118,12 @@ fn port_to_value(port: &Port) -> Value {
 
 /// Converts a timestamp to a value of Go's `time.Time` in UTC.
 pub fn timestamp_to_value(timestamp: Timestamp) -> Value {
-    // Both types hold the same range.
+    // The conversion cannot fail, because both timestamp types cover the same range.
     let moment = jiff::Timestamp::from_nanosecond(timestamp.as_unix_nanos());
     Time::utc(moment.unwrap_or_default()).into()
 }
 
-/// The real port behind a ServicePort, or -1.
+/// Returns the instance's actual port for a ServicePort, or -1 if it has none.
 pub fn instance_port_value(
     service: &Service,
     service_port: Option<i64>,

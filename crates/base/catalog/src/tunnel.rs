@@ -18,7 +18,7 @@ pub struct GuestAccess {
     /// Key with which members prove to the guest that they belong to the cluster. It grants no
     /// access by itself.
     pub key: TunnelKey,
-    /// When the guest's invitation expires, by each member's own clock.
+    /// When the guest's invitation expires. Each member checks this against its own clock.
     pub until: Timestamp,
     /// The services that the guest may use.
     pub only: GuestScope,
@@ -53,12 +53,13 @@ impl TunnelTrust {
     }
 }
 
-/// A proxy's secret: either the seed of its host's key pair, or a key with which it proves that its
-/// host has a gossip key. The gossip key cannot be derived from it.
+/// A secret that the proxy uses for tunnels. It is either the seed of the host's key pair, or a key
+/// derived from a gossip key, with which the proxy proves cluster membership. Neither reveals the
+/// gossip key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelKey(pub [u8; 32]);
 
-/// Hides the secret.
+/// Omits the secret from debug output.
 impl fmt::Debug for TunnelKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("TunnelKey(hidden)")

@@ -43,22 +43,22 @@ use crate::{
 /// Timeout for connecting and receiving the response headers, and for each further chunk of a
 /// listing.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for fetching past events. A daemon whose clock is behind would wait for future ones.
+/// Timeout for fetching past events. If the daemon's clock is behind ours, it keeps the stream open
+/// until the requested end time.
 const PAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The events that describe a run of a container. `died` is Podman's name for `die`.
 const RUN_EVENTS: [&str; 5] = ["start", "kill", "oom", "die", "died"];
 /// Maximum size of a list response, such as the container list. One container takes one to four
 /// kilobytes.
 const LISTING_BYTES_MAX: usize = 64 << 20;
-/// Maximum sizes of an event, and of the description of one container. Both hold the container's
-/// labels.
+/// Maximum size of one event, in bytes. Like the inspect response below, an event includes all of
+/// the container's labels.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 const INSPECT_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of the `/info` response, which is usually a few kilobytes.
 const INFO_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of the last lines of a log.
 const LOG_BYTES_MAX: usize = 8 << 20;
-/// Nanoseconds of a second.
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// Pings the Docker daemon at `endpoint`, and returns the API version that it reports.
@@ -173,7 +173,7 @@ impl DockerClient {
         Ok(*self.is_rootless.get_or_insert(false))
     }
 
-    /// Whether the Docker daemon was at an address of this host at the last
+    /// Whether the Docker daemon runs on this host, as determined by the last
     /// [`DockerClient::negotiate_api_version`].
     pub fn is_local(&self) -> bool {
         self.is_local
@@ -259,8 +259,8 @@ impl DockerClient {
         self.filtered_events(&filter.to_string(), None).await
     }
 
-    /// Subscribes to events of containers with this label: removals, and those that a
-    /// [`RunTracker`](types::RunTracker) needs. `since` is as for [`DockerClient::events`].
+    /// Subscribes to the start, kill, OOM, exit and remove events of containers with this label, as
+    /// input for a [`RunTracker`](types::RunTracker). `since` works as in [`DockerClient::events`].
     pub async fn run_events_of_labelled(
         &self,
         label: &str,
@@ -381,7 +381,8 @@ impl DockerClient {
         ))
     }
 
-    /// A tar archive of a path in a container. The caller limits the reading, and may end it early.
+    /// Downloads a path in a container as a tar stream. The size is not limited, so the caller must
+    /// bound how much it reads. It may stop early.
     pub async fn download_archive(
         &self,
         id: &str,

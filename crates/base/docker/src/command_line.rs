@@ -32,7 +32,8 @@ pub(crate) const HOST_HEADER_VALUE: &str = "docker";
 const CONNECTION_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the response to a ping.
 const PING_RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of pooled connections: one for each service that is replaced concurrently.
+/// Maximum number of idle connections in the pool. A deploy uses one for each service that it
+/// replaces concurrently.
 const IDLE_CONNECTIONS_MAX: usize = 16;
 
 /// The `docker` command, and its pool of idle connections.
@@ -91,8 +92,8 @@ impl CliConnectionPool {
     }
 
     /// Takes a usable connection from the pool. Podman and socket proxies close idle connections. A
-    /// read can be retried on a new one, but a mutating request cannot, so the connection is pinged
-    /// first.
+    /// read-only request can be retried on a new connection, but a mutating one cannot, so for
+    /// those the connection is pinged first.
     async fn take_idle(&self, method: &Method) -> Option<Connection> {
         let mut connection = lock(&self.idle).pop()?;
         let check = async {
@@ -119,8 +120,8 @@ impl CliConnectionPool {
         let cannot_run =
             |error: io::Error| EngineError::CommandLine(format!("cannot run docker: {error}"));
         let mut command = self.command(&["system", "dial-stdio"]);
-        // Keep a terminal's Ctrl-C from reaching the process: the caller may still have to finish
-        // or undo a step.
+        // Use a separate process group, so that Ctrl-C in the terminal does not kill this
+        // connection. The caller may still need it to finish or undo a step.
         command.process_group(0);
         let mut process = command.spawn().map_err(cannot_run)?;
         let (Some(output), Some(input)) = (process.stdout.take(), process.stdin.take()) else {
@@ -134,8 +135,8 @@ impl CliConnectionPool {
     async fn exit_reason(&self, process: Child) -> Option<String> {
         let ended = timeout(CONNECTION_CHECK_TIMEOUT, process.wait_with_output()).await;
         let reason = failure_message("docker", &ended.ok()?.ok()?)?;
-        // The errors of `dial-stdio` mention a "raw stream". Run an ordinary command to get the
-        // message that users know, with its remedy.
+        // The errors of `dial-stdio` are obscure and mention a "raw stream". Run `docker ps` to get
+        // the familiar error message, which also suggests a fix.
         match output_with_timeout(
             &mut self.command(&["ps", "--quiet"]),
             &[],

@@ -35,8 +35,8 @@ pub enum Encryption {
     None,
     /// The connection uses TLS. The Docker daemon's certificate is always verified.
     Tls {
-        /// Directory with `ca.pem`, and with `cert.pem` and `key.pem` for a Docker daemon that
-        /// authenticates its clients; `None` means the system's root certificates.
+        /// Directory with `ca.pem` and, if the daemon authenticates its clients, `cert.pem` and
+        /// `key.pem`. If `None`, the system's root certificates are used.
         certificates: Option<PathBuf>,
     },
 }
@@ -64,11 +64,11 @@ impl EngineEndpoint {
         Self::with_encryption(text, &Encryption::None)
     }
 
-    /// Like [`Self::parse`], but applies `encryption` to `tcp://` and `https://`. Without it,
-    /// `https://` uses TLS with the system's root certificates.
+    /// Like [`Self::parse`], but applies `encryption` to `tcp://` and `https://` URLs. With
+    /// [`Encryption::None`], `https://` still uses TLS, with the system's root certificates.
     ///
     /// # Errors
-    /// As [`EngineEndpoint::parse`].
+    /// Fails in the same cases as [`EngineEndpoint::parse`].
     pub fn with_encryption(text: &str, encryption: &Encryption) -> Result<Self, InvalidEndpoint> {
         let fail = |reason| InvalidEndpoint {
             value: without_credentials(text),

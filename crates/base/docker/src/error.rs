@@ -63,7 +63,8 @@ pub enum EngineError {
     Closed,
 }
 
-/// Returns the start of an error message, which may be a whole HTML page from a socket proxy.
+/// Returns the start of an error message's first line. The full message may be a whole HTML page
+/// from a Docker socket proxy.
 fn first_line(message: &str) -> String {
     let line = message.lines().next().unwrap_or_default();
     line.chars()
@@ -72,7 +73,7 @@ fn first_line(message: &str) -> String {
         .collect()
 }
 
-/// The innermost cause: hyper's own text is only "client error".
+/// Returns the message of the innermost cause, because hyper's own message is only "client error".
 fn root_cause(error: &hyper::Error) -> String {
     let mut error: &dyn std::error::Error = error;
     while let Some(source) = error.source() {

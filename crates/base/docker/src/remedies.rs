@@ -16,7 +16,7 @@ use crate::{endpoint::EngineEndpoint, error::EngineError, types::short_id};
 /// The socket paths of the standard `docker` service.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 const CHECK_DAEMON_REMEDY: &str = "check that Docker is running and DOCKER_URL is correct";
-/// Permission of a file's group to read and write.
+/// The read and write permission bits of a file's group.
 const GROUP_READ_WRITE_BITS: u32 = 0o060;
 
 impl EngineError {
@@ -74,13 +74,13 @@ impl EngineEndpoint {
     }
 }
 
-/// What is at the path of a socket that accepts no connection.
+/// What was found at the path of a Docker socket that accepts no connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SocketPathState {
     /// A socket without a listener.
     Closed,
-    /// Another file, such as a mount of `/dev/null`, or the directory that Docker creates for a
-    /// missing source of a mount.
+    /// The path is not a socket. It may be a mount of `/dev/null`, or the directory that Docker
+    /// creates when the source of a bind mount is missing.
     OtherFile,
     Missing,
     MissingDirectory,

@@ -84,7 +84,8 @@ impl Response {
     }
 }
 
-/// Whether a text is digits, a dot and digits, and so may become part of a path.
+/// Whether a text has the form `MAJOR.MINOR`, with digits only, and is therefore safe to use in a
+/// request path.
 fn is_version(text: &str) -> bool {
     let number =
         |part: &str| (1..=4).contains(&part.len()) && part.bytes().all(|b| b.is_ascii_digit());

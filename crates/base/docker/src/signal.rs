@@ -4,7 +4,6 @@
 const SIGINT: u8 = 2;
 const SIGQUIT: u8 = 3;
 const SIGABRT: u8 = 6;
-/// SIGKILL.
 pub const SIGKILL: u8 = 9;
 const SIGTERM: u8 = 15;
 /// The first real-time signal that libc leaves to applications.
@@ -53,8 +52,8 @@ pub(crate) fn parse_signal(text: &str) -> Option<u8> {
         .then_some(real_time)
 }
 
-/// Whether a signal is meant to stop any process. Other signals, such as `WINCH` or `RTMIN+3`, only
-/// stop a container that has them as its stop signal.
+/// Whether a signal is commonly used to stop a process. Other signals, such as `WINCH` or
+/// `RTMIN+3`, only stop a container that is configured with them as its stop signal.
 pub fn is_stop_signal(signal: u8) -> bool {
     matches!(signal, SIGINT | SIGQUIT | SIGABRT | SIGKILL | SIGTERM)
 }

@@ -159,8 +159,8 @@ async fn connect_tcp(resolver: &Resolver, host: &str, port: u16) -> Result<TcpSt
     for address in resolver.lookup(host).await? {
         match TcpStream::connect((address, port)).await {
             Ok(stream) => {
-                // Without keepalive, a daemon on a vanished host would look like one that has no
-                // events.
+                // Enable TCP keepalive. Otherwise a daemon whose host has vanished would look like
+                // a daemon that just has no events to report.
                 let keepalive = socket2::TcpKeepalive::new().with_time(TCP_KEEPALIVE_IDLE);
                 let socket = socket2::SockRef::from(&stream);
                 socket

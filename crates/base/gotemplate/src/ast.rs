@@ -16,7 +16,7 @@ pub(crate) type NodeList = Vec<Node>;
 
 #[derive(Debug)]
 pub(crate) enum Node {
-    /// Literal text: this piece of the source.
+    /// Literal text, given as its range in the source.
     Text(Span),
     /// An action. It prints the value of its pipeline, unless that declares or assigns a variable.
     Action(Pipeline),
@@ -59,7 +59,7 @@ pub(crate) struct TemplateCall {
 
 #[derive(Debug)]
 pub(crate) struct Pipeline {
-    /// Variables before `:=` or `=`: one, or two in a `range`; names with their dollar.
+    /// The variables before `:=` or `=`, including their `$`. Only a `range` can have two.
     pub(crate) variables: Vec<String>,
     /// Whether the variables are assigned (`=`) rather than declared (`:=`).
     pub(crate) assigns: bool,

@@ -1,7 +1,7 @@
-//! Built-in functions of every template: Go's `text/template/funcs.go`.
+//! The built-in functions of every template, following Go's `text/template/funcs.go`.
 //!
-//! `and` and `or` are named here but evaluated with the expressions, because they leave arguments
-//! unevaluated.
+//! `and` and `or` are only declared here. The `eval` module implements them, because they
+//! short-circuit.
 
 use std::cmp::Ordering;
 use std::sync::Arc;

@@ -30,8 +30,8 @@ pub enum ParseError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExecError {
-    /// An expression has no value: an unknown field, an argument of the wrong type, a failed
-    /// function.
+    /// An expression could not be evaluated, for example because of an unknown field, an argument
+    /// of the wrong type, or a failed function.
     #[error("template: {location}: {message}")]
     Evaluation {
         /// Position of the expression.

@@ -97,8 +97,8 @@ pub(crate) fn is_printable(c: char) -> bool {
     if c.is_ascii() {
         return matches!(c, ' '..='~');
     }
-    // `escape_debug` escapes a combining mark only as the first character, and other characters
-    // only if not printable.
+    // Use `escape_debug` to test whether `c` is printable. It also escapes a combining mark at the
+    // start of a string, so put a letter in front.
     let mut probe = String::from("a");
     probe.push(c);
     probe.escape_debug().count() == 2

@@ -35,7 +35,7 @@ impl CallArguments<'_, '_> {
 }
 
 impl<'t> Executor<'t, '_> {
-    /// Evaluates a pipeline. Its variables stay in scope.
+    /// Evaluates a pipeline. The variables that it declares remain in scope afterwards.
     pub(crate) fn eval_pipeline(
         &mut self,
         dot: &Value,
@@ -174,7 +174,8 @@ impl<'t> Executor<'t, '_> {
         }
         let field = match receiver {
             Value::Object(object) => object.field(name),
-            // As in Go, a missing key has no value here, regardless of the element type.
+            // As in Go, `.key` yields no value for a missing key, rather than the element type's
+            // zero value.
             Value::Map(map) => Some(map.entries.get(name).cloned().unwrap_or_default()),
             _ => None,
         };
@@ -239,8 +240,8 @@ impl<'t> Executor<'t, '_> {
         }
     }
 
-    /// Returns the first argument that decides the result, or the last one. Later arguments are not
-    /// evaluated.
+    /// Evaluates `and` or `or` with short-circuiting. Returns the first argument whose truth value
+    /// equals `decides`, or else the last argument.
     fn eval_and_or(
         &mut self,
         dot: &Value,

@@ -17,7 +17,8 @@ const BYTES_PER_STEP: usize = 16;
 
 pub(crate) type ExecResult<T> = Result<T, ExecError>;
 
-/// Executes the template that has the source's own name.
+/// Executes the main template of a source, as opposed to those that it declares with `define` or
+/// `block`.
 pub(crate) fn execute(
     template: &Template,
     data: &Value,

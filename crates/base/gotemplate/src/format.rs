@@ -6,7 +6,7 @@ use crate::output::BoundedOutput;
 use crate::value::Value;
 use crate::{escape, float};
 
-/// A directive without its argument: flags, width, precision and verb.
+/// A parsed `printf` directive such as `%-8.2f`: its flags, width, precision and verb.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FormatSpec {
     pub(crate) verb: char,
@@ -154,7 +154,7 @@ impl FormatSpec {
             _ => 0,
         };
         let zeros = digits_min.saturating_sub(digits.len());
-        // The number of zeros never exceeds the largest width or precision.
+        // This allocation is bounded, because widths and precisions are limited.
         let text = format!("{sign}{prefix}{}{digits}", "0".repeat(zeros));
         self.pad_with(&text, ' ', output);
     }
@@ -233,7 +233,7 @@ impl FormatSpec {
         }
     }
 
-    /// Returns the bytes in hexadecimal; here the precision counts bytes.
+    /// Returns the bytes of `text` in hexadecimal. The precision limits the number of input bytes.
     fn encode_hex(&self, text: &str) -> String {
         let upper = self.verb == 'X';
         let prefix = match (self.sharp, upper) {

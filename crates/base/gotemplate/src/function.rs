@@ -12,7 +12,7 @@ use crate::value::Value;
 pub enum Parameter {
     /// Any value, including nil.
     Any,
-    /// Go's `int64`: accepts a literal, but no value that already is an `int`.
+    /// Go's `int64`. Accepts an untyped integer literal but, as in Go, not a value of type `int`.
     Int64,
     /// Go's `string`.
     String,

@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 
-/// Kind of a token. Its text is its range of the source.
+/// The kind of a token. A token stores no text, only its range in the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TokenKind {
     Text,
@@ -206,7 +206,8 @@ impl Lexer<'_> {
         Ok(())
     }
 
-    /// Starts the text after a closing delimiter: with `trim`, after its white space.
+    /// Resumes lexing literal text after a closing delimiter. If `trim` is set, leading white space
+    /// is skipped.
     fn resume_text(&mut self, trim: bool) {
         if trim {
             self.skip_space();
@@ -285,7 +286,8 @@ impl Lexer<'_> {
         Ok(())
     }
 
-    /// Reads a run of white space. The last character may belong to a trim marker.
+    /// Reads a run of white space. If the last space begins a trim marker (` -}}`), it is left
+    /// unread.
     fn lex_space(&mut self) {
         self.skip_space();
         if match_right_delimiter(&self.bytes[self.position - 1..]) == Some(true) {
@@ -415,8 +417,8 @@ fn has_left_trim(rest: &[u8]) -> bool {
     matches!(rest, [b'-', space, ..] if is_space(*space))
 }
 
-/// Returns `None` unless `rest` starts with a closing delimiter, otherwise whether it has a trim
-/// marker.
+/// Checks whether `rest` starts with a closing delimiter. Returns `Some(true)` if the delimiter has
+/// a trim marker (` -}}`), `Some(false)` for a plain `}}`, and `None` otherwise.
 fn match_right_delimiter(rest: &[u8]) -> Option<bool> {
     if let [space, b'-', after @ ..] = rest
         && is_space(*space)

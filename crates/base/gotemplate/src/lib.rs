@@ -58,12 +58,13 @@ pub const SOURCE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum size of the output and of every intermediate string, in bytes.
 pub const OUTPUT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Maximum number of steps of one execution: nodes walked and expressions evaluated, and one for
-/// every 16 bytes of text produced. A server line of an HAProxy file takes some twenty.
+/// Maximum number of steps in one execution. Each visited node, each evaluated expression and every
+/// 16 bytes of produced text count as one step. A `server` line of an HAProxy file takes about
+/// twenty.
 pub const EXEC_STEPS_MAX: u64 = 10_000_000;
 
-/// Maximum nesting of parentheses and control structures in a source, and of these and of
-/// `template` calls in an execution. Each level uses stack.
+/// Maximum nesting depth of parentheses and control structures. During execution, `template` calls
+/// count too. The limit prevents a stack overflow.
 pub const NESTING_DEPTH_MAX: u32 = 100;
 
 /// A parsed template, with the templates it defines. It can be executed repeatedly and
@@ -92,10 +93,10 @@ impl Template {
         })
     }
 
-    /// Executes the template with `data` as its dot.
+    /// Executes the template with `data` as the initial value of `.`.
     ///
     /// # Errors
-    /// An expression has no value, or a limit is exceeded; the output so far is dropped.
+    /// If an expression cannot be evaluated, or a limit is exceeded. The output so far is dropped.
     pub fn execute(&self, data: &Value, functions: &Functions<'_>) -> Result<String, ExecError> {
         exec::execute(self, data, functions)
     }

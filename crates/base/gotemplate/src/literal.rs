@@ -4,8 +4,8 @@
 //! Imaginary numbers and hexadecimal floating-point numbers, which Go supports, are rejected with a
 //! specific error.
 
-/// A numeric constant. It has no type until it is passed to a parameter, so it keeps every
-/// representation of its value.
+/// A numeric literal. As in Go, it has no type until it is used, so it stores its value both as an
+/// integer and as a float.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Number {
     /// The value as an integer, if it is integral and fits.
@@ -79,7 +79,7 @@ fn parse_float(text: &str, negative: bool, plain: &str) -> Result<Number, String
         return Err(format!("number out of range: {text:?}"));
     }
     let float = if negative { -magnitude } else { magnitude };
-    // The cast saturates, so the comparison excludes values of 2^63 and above.
+    // Check the range first, because the cast to `i64` would silently saturate at 2^63.
     let integral = float.trunc() == float && float.abs() < 9_223_372_036_854_775_808.0;
     let integer = integral.then_some(float as i64);
     Ok(Number {

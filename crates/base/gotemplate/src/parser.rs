@@ -62,8 +62,8 @@ pub(crate) struct Parser<'s> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Terminator {
     End,
-    /// `{{else}}`, or the `{{else` of `{{else if` and `{{else with`, with the keyword as the next
-    /// token.
+    /// `{{else}}`, or the start of `{{else if` or `{{else with`. In the latter cases, `if` or
+    /// `with` is the next token.
     Else,
 }
 
@@ -86,7 +86,7 @@ impl<'s> Parser<'s> {
         self.token_at(self.position)
     }
 
-    /// Returns the token at a position, or the end of the file beyond it.
+    /// Returns the token at `position`, or the end-of-file token if `position` is past the end.
     fn token_at(&self, position: usize) -> Token {
         self.tokens.list[position.min(self.tokens.list.len() - 1)]
     }
@@ -235,7 +235,8 @@ impl<'s> Parser<'s> {
         Ok(list)
     }
 
-    /// Adds a template. A blank one neither replaces another nor prevents its definition.
+    /// Registers a named template. As in Go, redefinition is an error unless one of the two is
+    /// blank, in which case the non-blank one wins.
     fn add_template(&mut self, name: &str, list: NodeList) -> ParseResult<()> {
         match self.templates.get(name) {
             Some(existing) if !self.is_blank(existing) => {
@@ -423,13 +424,13 @@ impl<'s> Parser<'s> {
     }
 }
 
-/// Returns the line of the byte at `offset`, from 1.
+/// Returns the 1-based line number of the byte at `offset`.
 pub(crate) fn line_of(source: &str, offset: u32) -> u32 {
     let before = &source.as_bytes()[..offset as usize];
     1 + before.iter().filter(|&&byte| byte == b'\n').count() as u32
 }
 
-/// Returns the first 20 characters, as Go shortens quoted source.
+/// Truncates source text to 20 characters for an error message, as Go does.
 pub(crate) fn shorten_for_error(text: &str) -> String {
     match text.char_indices().nth(20) {
         Some((end, _)) => format!("{}...", &text[..end]),

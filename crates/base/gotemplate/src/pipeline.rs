@@ -1,5 +1,4 @@
-//! Parser for the inside of an action: pipelines, commands and operands. The second half of the
-//! parser.
+//! The part of the parser that handles the inside of `{{ }}`: pipelines, commands and operands.
 
 use crate::ast::{Command, Expression, Operand, Pipeline, Span};
 use crate::builtins;

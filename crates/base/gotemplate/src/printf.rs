@@ -12,8 +12,8 @@ use crate::value::Value;
 /// Go's limit on widths and precisions.
 const WIDTH_OR_PRECISION_MAX: usize = 1_000_000;
 
-/// Formats the value as Go's `fmt.Print` does; nil is `<nil>`. There is no size limit: this is for
-/// errors and for objects that print their fields.
+/// Formats the value as Go's `fmt.Print` does; nil is `<nil>`. The output size limit does not
+/// apply, so this is meant only for error messages and for objects that print their fields.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut output = BoundedOutput::new(isize::MAX as usize);
@@ -170,7 +170,8 @@ impl PrintfState<'_> {
         }
     }
 
-    /// Parses a width or precision. One that is too large ends the format string, as in Go.
+    /// Parses a width or precision. If the number is too large, the rest of the format string is
+    /// skipped, as in Go.
     fn parse_width(&mut self) -> Option<usize> {
         let rest = &self.format[self.position..];
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();

@@ -84,13 +84,14 @@ impl Duration {
         self.0
     }
 
-    /// Returns the nearest duration that Go can hold.
+    /// Creates a duration from nanoseconds, clamped to the range of Go's `time.Duration`.
     pub fn from_nanos_saturating(nanoseconds: i128) -> Self {
         Self(nanoseconds.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
     }
 
-    /// Converts whole units and the remainder separately, as Go does, so that a large count of
-    /// nanoseconds loses no precision.
+    /// Returns the duration as a fractional number of units, where `unit` is in nanoseconds. As in
+    /// Go, whole units and the remainder are converted separately, so that long durations lose no
+    /// precision.
     pub(crate) fn in_units(self, unit: i64) -> f64 {
         (self.0 / unit) as f64 + (self.0 % unit) as f64 / unit as f64
     }

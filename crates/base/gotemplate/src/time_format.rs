@@ -1,7 +1,7 @@
-//! `Time.Format` with Go's layouts, written as the reference time `Mon Jan 2 15:04:05 MST 2006`
-//! would appear.
+//! Implements Go's `Time.Format`. A layout shows how the reference time `Mon Jan 2 15:04:05 MST
+//! 2006` would be printed.
 //!
-//! The reference is Go's `time/format.go`, `nextStdChunk` and `appendFormat`.
+//! The implementation follows `nextStdChunk` and `appendFormat` in Go's `time/format.go`.
 
 use std::fmt;
 
@@ -15,11 +15,12 @@ impl fmt::Display for Time {
     }
 }
 
-/// An element of a layout, and the text that it stands for.
+/// An element of a Go time layout, such as `Jan`, and the function that formats it for a given
+/// time.
 type LayoutElement = (&'static str, fn(Time) -> String);
 
-/// All elements of Go's time layouts except fractional seconds. Longer ones precede their own
-/// prefixes.
+/// All elements of Go's time layouts except fractional seconds. The first match wins, so `January`
+/// must come before `Jan`.
 const LAYOUT_ELEMENTS: [LayoutElement; 34] = [
     ("January", |time| time.month_name().to_owned()),
     ("Jan", |time| format!("{:.3}", time.month_name())),
@@ -100,8 +101,9 @@ fn format_element(time: Time, layout: &str) -> Option<(String, &str)> {
     Some((show(time), after))
 }
 
-/// Like [`format_element`], for fractional seconds: a point or comma followed by only zeros or only
-/// nines, with no other digit after them. Nines drop trailing zeros.
+/// Like [`format_element`], but for fractional seconds such as `.000` or `,999`. The run of zeros
+/// or nines must not be followed by another digit. With nines, trailing zeros are dropped from the
+/// output.
 fn format_fraction(time: Time, layout: &str) -> Option<(String, &str)> {
     let digits = layout.strip_prefix(['.', ','])?;
     let digit = digits.chars().next().filter(|c| matches!(c, '0' | '9'))?;

@@ -64,8 +64,8 @@ impl Time {
             "Unix" => Some(Value::Int64(floor_to_unit(nanosecond, NANOS_PER_SECOND))),
             "UnixMilli" => Some(Value::Int64(floor_to_unit(nanosecond, 1_000_000))),
             "UnixMicro" => Some(Value::Int64(floor_to_unit(nanosecond, 1_000))),
-            // Go's result is undefined for years that do not fit; here it is the nearest valid
-            // value.
+            // Go's result is undefined if the time does not fit into an `i64` of nanoseconds. Here
+            // it saturates.
             "UnixNano" => Some(Value::Int64(Duration::from_nanos_saturating(nanosecond).0)),
             "IsZero" => Some(
                 (nanosecond == GO_ZERO_TIME_UNIX_SECONDS * i128::from(NANOS_PER_SECOND)).into(),
@@ -93,8 +93,8 @@ impl Time {
             let number = value
                 .as_int()
                 .ok_or_else(|| type_error("AddDate", "int", value))?;
-            // Larger numbers are out of range anyway, and smaller ones cannot overflow the
-            // arithmetic below.
+            // Limit the magnitude so that the arithmetic below cannot overflow. Larger numbers
+            // would give a date out of range anyway.
             (number.abs_diff(0) < 10_000_000)
                 .then_some(number)
                 .ok_or_else(out_of_range)
@@ -162,8 +162,8 @@ fn expect_no_arguments(method: &str, arguments: &[Value]) -> Result<(), String> 
     }
 }
 
-/// Returns the only argument of `method`, converted by `read`, which returns the expected type as
-/// its error.
+/// Returns the only argument of `method`, converted by `read`. If the conversion fails, `read`
+/// returns the name of the expected type for the error message.
 fn single_argument<T>(
     method: &str,
     arguments: &[Value],

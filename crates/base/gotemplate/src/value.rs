@@ -1,8 +1,11 @@
-//! Values of a template: Go's types, as far as a template can distinguish them.
+//! The values that templates work with. They model Go's types as far as a template can tell them
+//! apart.
 //!
-//! Strings are valid UTF-8: U+FFFD replaces bytes that would be invalid in Go (`slice` through a
-//! character, `"\xff"`). An empty list or map is also Go's nil one. A list of objects prints the
-//! objects, where Go prints addresses.
+//! There are three differences from Go:
+//! - Strings are always valid UTF-8. Invalid bytes, as from `"\xff"` or from a `slice` through a
+//!   character, become U+FFFD.
+//! - An empty list or map also stands for Go's nil slice or map.
+//! - A list of objects prints the objects, whereas Go prints their addresses.
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -46,7 +49,6 @@ pub enum Value {
 /// A map with string keys, in bytewise key order, and the value for missing keys.
 #[derive(Clone, Debug, Default)]
 pub struct Map {
-    /// The entries.
     pub entries: BTreeMap<String, Value>,
     /// What `index` returns for a missing key: the zero value of Go's element type, such as an
     /// empty list for a map of lists. As in Go, `.key` does not use it and yields no value.

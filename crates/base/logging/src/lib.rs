@@ -30,8 +30,8 @@ pub fn start(level: Level, format: LogFormat) {
     start_with(level, format, || QueuedStderr);
 }
 
-/// Installs another log output, which receives one line per write, and sends panics to it. Only the
-/// first call has an effect.
+/// Like [`start`], but logs to `output`, which receives one line per write. Panics are logged there
+/// too. Only the first call has an effect.
 pub fn start_with(
     level: Level,
     format: LogFormat,
@@ -52,14 +52,14 @@ pub fn start_with(
     }
 }
 
-/// Adds a line that another process has formatted to the log.
+/// Writes an already formatted line from another process to the log.
 pub fn write_line(line: &str) {
     // A failure to write the log cannot itself be logged.
     let _ = std::io::Write::write_all(&mut QueuedStderr, line.as_bytes());
 }
 
-/// Passes the events of this workspace up to `level`. Libraries log warnings and errors only; their
-/// debug output is of no use to operators.
+/// Returns a filter that passes this workspace's events up to `level`. For libraries it passes only
+/// warnings and errors, since their debug output is of no use to operators.
 fn level_filter(level: Level) -> FilterFn<impl Fn(&Metadata<'_>) -> bool> {
     let is_logged = move |event: &Metadata<'_>| {
         *event.level() <= level

@@ -1,5 +1,5 @@
-//! Logs and counts panics. A panic ends only one task and the proxy process has no standard error,
-//! so it would otherwise go unnoticed.
+//! Logs and counts panics. They would otherwise go unnoticed, because a panic ends only one task,
+//! and the proxy process has no standard error.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -22,7 +22,8 @@ pub(super) fn install_hook() {
     panic::set_hook(Box::new(move |panic| {
         let total = PANIC_COUNT.fetch_add(1, Ordering::Relaxed) + 1;
         if thread::current().name() == Some("main") {
-            // Print directly: the process would exit before a queued line is written.
+            // A panic on the main thread ends the process before a queued line would be written, so
+            // print it directly.
             print(panic);
         } else if try_acquire_log_slot(Instant::now()) {
             log_panic(panic, total);

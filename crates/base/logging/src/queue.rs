@@ -35,7 +35,7 @@ struct LogQueue {
     bytes: usize,
 }
 
-/// Standard error that never blocks. Each write is one line.
+/// A non-blocking writer for standard error. Each write is queued as one log line.
 #[derive(Debug)]
 pub struct QueuedStderr;
 
@@ -60,7 +60,8 @@ impl Write for QueuedStderr {
     }
 }
 
-/// Waits for a moment until the queued lines are written. Call it before the process ends.
+/// Waits until the queued lines are written, for at most [`FLUSH_TIMEOUT`]. Call it before the
+/// process exits.
 pub fn flush() {
     drop(
         QUEUE_CHANGED.wait_timeout_while(lock(&LOG_QUEUE), FLUSH_TIMEOUT, |queue| queue.bytes > 0),

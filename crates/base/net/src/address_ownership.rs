@@ -16,12 +16,14 @@ use rustix::{
     process::{Pid, test_kill_process},
 };
 
-/// Succeeds if the container still owns its address, or if the address is not a container's. A
-/// connection established before a successful call therefore leads to that container. `socket` is
-/// any socket in the host's network namespace.
+/// Checks that a container still owns its IP address. Always succeeds for `None`, which stands for
+/// an address that is not a container's.
+///
+/// If the check succeeds, any connection established before it leads to the intended container.
+/// `socket` can be any socket in the host's network namespace.
 ///
 /// # Errors
-/// `ConnectionRefused` otherwise.
+/// `ConnectionRefused` if the container has lost the address, or Docker has not confirmed it.
 pub fn verify_ownership(residence: Option<AddressOwnership>, socket: impl AsFd) -> io::Result<()> {
     let reason = match residence {
         None => return Ok(()),
@@ -63,15 +65,16 @@ pub fn bind_to_bridge(residence: Option<AddressOwnership>, socket: impl AsFd, ad
 
 /// Returns whether the container was known to own its address, and no longer does.
 pub fn has_lost_address(residence: AddressOwnership) -> bool {
-    // Running out of descriptors does not mean that the container is gone.
+    // If no socket can be opened, as when file descriptors run out, do not conclude that the
+    // container is gone.
     let Ok(socket) = UnixDatagram::unbound() else {
         return false;
     };
     residence != AddressOwnership::Unknown && verify_ownership(Some(residence), socket).is_err()
 }
 
-/// Returns the interface with this index as a port of `bridge`; `None` if no such interface exists.
-/// Does not check that it is attached to that bridge.
+/// Looks up the interface with this index, and returns it as a [`BridgePort`] of `bridge`; `None`
+/// if no such interface exists. Does not check that the interface is really attached to the bridge.
 #[cfg(target_os = "linux")]
 pub(crate) fn bridge_port_by_index(
     index: u32,

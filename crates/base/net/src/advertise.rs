@@ -48,7 +48,6 @@ impl fmt::Display for SelectionRule {
 /// The address at which other hosts reach this one, and how it was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdvertisedAddress {
-    /// The address.
     pub ip: IpAddr,
     /// The rule that chose the address.
     pub rule: SelectionRule,
@@ -95,8 +94,9 @@ pub fn choose_address(
         })
 }
 
-/// Returns the best-ranked interface addresses. Without seeds, [`choose_address`] takes the first
-/// of them, although only the operator knows which one is on the network that connects the hosts.
+/// Returns the interface addresses that are equally best suited for advertising. Without seeds,
+/// [`choose_address`] takes the first. That is a guess, since only the operator knows which network
+/// connects the hosts.
 pub fn best_candidates(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {
     best_interface_addresses(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
 }

@@ -107,8 +107,8 @@ impl AgentPort {
         }
     }
 
-    /// Finds a free port to suggest. Skips the next port, as the defaults of xDS and the API are
-    /// adjacent.
+    /// Finds a free port to suggest instead of `address`. Skips the port directly above it, because
+    /// the default ports of xDS and the API are adjacent.
     fn free_port_after(self, address: SocketAddr) -> Option<SocketAddr> {
         let ports = (2..FREE_PORT_SEARCH_RANGE).filter_map(|step| address.port().checked_add(step));
         let mut addresses = ports.map(|port| SocketAddr::new(address.ip(), port));

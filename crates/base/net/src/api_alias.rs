@@ -41,9 +41,10 @@ impl ApiAlias {
         Self { bound, address }
     }
 
-    /// Returns a predicate that tells whether a TCP connection from this host to an address reaches
-    /// the API. It reads the host's addresses at most once, and only for an address with the API's
-    /// port. `advertised` counts as local even if they cannot be read.
+    /// Returns a predicate that tells whether a TCP connection from this host to a given address
+    /// would reach the API. The predicate reads the host's addresses lazily: at most once, and only
+    /// when given an address with the API's port. `advertised` always counts as an address of this
+    /// host.
     pub fn api_matcher(self, advertised: Option<IpAddr>) -> impl Fn(SocketAddr) -> bool {
         let own = LazyCell::new(own_addresses);
         move |to| self.is_api(to, |ip| advertised == Some(ip) || own.contains(&ip))

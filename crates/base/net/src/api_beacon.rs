@@ -1,9 +1,9 @@
-//! API address of an agent, published in its network namespace so that commands find the agent
-//! without its environment.
+//! Publishes an agent's API address within its network namespace, so that CLI commands can find the
+//! agent without knowing its settings.
 //!
-//! The address is part of the name of an abstract Unix socket. The kernel lists such names for
-//! every user of the namespace and removes them with the process, so no stale address stays. Only
-//! Linux has abstract sockets.
+//! The address is part of the name of an abstract Unix socket. Every user in the namespace can list
+//! such names, and the kernel removes them when the process exits, so no stale address remains.
+//! Only Linux has abstract sockets.
 
 use std::{net::SocketAddr, os::unix::net::UnixDatagram};
 
@@ -11,7 +11,7 @@ use std::{net::SocketAddr, os::unix::net::UnixDatagram};
 const SOCKET_NAME_PREFIX: &str = "sidecar-api-";
 /// Maximum number of bytes to read from `/proc/net/unix`.
 const SOCKET_TABLE_BYTES_MAX: u64 = 16 << 20;
-/// Maximum number of returned addresses.
+/// Maximum number of agent addresses that [`published_addresses`] returns.
 const AGENTS_MAX: usize = 16;
 
 /// Publishes the address that the API is bound to, until the returned socket is dropped; `None` if
@@ -35,14 +35,14 @@ pub fn published_addresses() -> Vec<SocketAddr> {
     use std::io::Read as _;
     let mut table = Vec::new();
     if let Ok(file) = std::fs::File::open("/proc/net/unix") {
-        // A truncated table only hides agents.
+        // Ignore read errors: with a truncated table, some agents are merely not found.
         let _ = file.take(SOCKET_TABLE_BYTES_MAX).read_to_end(&mut table);
     }
     parse_api_addresses(&String::from_utf8_lossy(&table))
 }
 
-/// Parses the addresses in the kernel's table. Any user can choose such a name, so addresses of
-/// other hosts are skipped.
+/// Extracts the agents' API addresses from the socket names in `/proc/net/unix`. Any user can
+/// create a socket with such a name, so addresses that do not belong to this host are skipped.
 fn parse_api_addresses(table: &str) -> Vec<SocketAddr> {
     let names = table
         .lines()

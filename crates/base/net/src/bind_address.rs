@@ -83,9 +83,9 @@ pub fn is_on_loopback(address: IpAddr) -> bool {
     all.any(|interface| interface.is_loopback && interface.addresses.contains(&address))
 }
 
-/// Records that the agent added an address to `lo`, as a file in the systemd unit's runtime
-/// directory. Both last until the next boot. Uninstalling the package deletes the recorded
-/// addresses, but none that an operator added.
+/// Records that the agent added an address to `lo`, by creating a marker file in the systemd unit's
+/// runtime directory. The file and the address both last until the next boot. Uninstalling the
+/// package removes the recorded addresses, but not those that an operator added.
 #[cfg(target_os = "linux")]
 fn record_added_address(address: IpAddr) {
     if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY") {
@@ -152,7 +152,7 @@ pub fn is_available(wanted: IpAddr) -> bool {
     is_present(wanted) || check_can_add().is_ok()
 }
 
-/// The command that adds the address, for a privileged user.
+/// Returns the shell command with which a privileged user can add the address to this host.
 fn command_to_add(wanted: IpAddr) -> String {
     let (family, prefix_bits) = if wanted.is_ipv4() {
         ("inet", 32)
@@ -166,10 +166,11 @@ fn command_to_add(wanted: IpAddr) -> String {
     }
 }
 
-/// Whether this process could add an address. Tries an operation that changes nothing.
+/// Checks that this process is allowed to add an IP address, by trying an operation that changes
+/// nothing.
 ///
 /// # Errors
-/// Returns the reason if it could not.
+/// Returns the reason if it is not allowed to.
 pub fn check_can_add() -> Result<(), String> {
     #[cfg(target_os = "linux")]
     {
@@ -182,8 +183,8 @@ pub fn check_can_add() -> Result<(), String> {
     }
 }
 
-/// Whether the address is usable without being added. On Linux all of 127/8 is, but elsewhere only
-/// 127.0.0.1.
+/// Whether the address can be bound without first being added to an interface. On Linux that
+/// includes all of 127.0.0.0/8; elsewhere 127.0.0.1 is the only such IPv4 loopback address.
 fn is_always_assigned(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) if v4.is_loopback() => {

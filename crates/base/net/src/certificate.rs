@@ -34,7 +34,8 @@ use x509_cert::{
 pub(super) struct Certificate(x509_cert::Certificate);
 
 impl Certificate {
-    /// Parses a DER certificate; `None` if it is malformed. rustls accepts some malformed ones.
+    /// Parses a DER certificate; `None` if it is malformed. This parser is stricter than the one in
+    /// rustls.
     pub(super) fn parse(der: &[u8]) -> Option<Self> {
         x509_cert::Certificate::from_der(der).ok().map(Self)
     }
@@ -62,8 +63,8 @@ impl Certificate {
         let mut constraints =
             extensions.filter(|extension| extension.extn_id == BasicConstraints::OID);
         let is_marked = match constraints.next() {
-            // Match the raw DER: a sequence that starts with `cA = true`. `x509_cert` rejects some
-            // extensions with a large path length.
+            // Check the raw DER for a sequence that starts with `cA = true`. Decoding it is not an
+            // option, because `x509_cert` rejects some extensions with a large path length.
             Some(extension) => matches!(extension.extn_value.as_bytes(), [_, _, 1, 1, 0xff, ..]),
             None if self.is_v1() => self.issuer() == self.subject(),
             None => may_sign == Ok(Some(true)),
@@ -107,8 +108,8 @@ impl Certificate {
         }
     }
 
-    /// Whether the common name matches `host`. It is ignored if the certificate has DNS or IP
-    /// subject alternative names.
+    /// Whether the certificate's common name matches `host`. Always false if the certificate has
+    /// DNS or IP subject alternative names, which take precedence.
     pub(super) fn has_common_name(&self, host: &ServerName<'_>) -> bool {
         match self.0.tbs_certificate().get_extension::<SubjectAltName>() {
             Ok(None) => {}

@@ -1,8 +1,8 @@
-//! The certificate with which this process authenticates to a server.
+//! Client certificates for TLS connections.
 //!
-//! The server decides whether it is valid. rustls would reject one of X.509 version 1, as
-//! `openssl x509 -req` makes it, which the Docker daemon, the Kubernetes API server and their
-//! clients accept.
+//! Validating the certificate is left to the server. rustls would reject an X.509 version 1
+//! certificate, such as `openssl x509 -req` creates. The Docker daemon, the Kubernetes API server
+//! and their usual clients accept those, so this module does too.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use rustls::{
 
 use crate::certificate::Certificate;
 
-/// Reason why a certificate and a key cannot be used. It contains no part of them.
+/// Reason why a client certificate and its key cannot be used. The error never quotes their
+/// contents.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum ClientCertError {
     /// The first certificate's public key does not match the private key.

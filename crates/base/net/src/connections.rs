@@ -1,6 +1,5 @@
-//! Open TCP connections to the instances of this host, from the kernel's tables of sockets. These
-//! cover the clients of all hosts, versions and data planes. Linux only; elsewhere nothing is
-//! known.
+//! Lists the open TCP connections to this host's instances from the kernel's socket tables. This
+//! finds all clients, whatever their host, agent version or data plane. It works only on Linux.
 //!
 //! If Docker publishes a port by NAT, the host has no socket for connections to it. They appear
 //! only in the container's socket table, which can be read only if a process of that container is

@@ -108,7 +108,7 @@ pub struct TimedOut {
     pub doing: &'static str,
 }
 
-/// Deadline of a check, for all its steps together.
+/// A deadline shared by all steps of an operation, such as resolving, connecting and reading.
 #[derive(Debug, Clone, Copy)]
 pub struct Deadline {
     /// When the deadline expires.
@@ -150,17 +150,16 @@ impl Deadline {
 /// A host and a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
-    /// A name or an address without brackets; empty means this machine.
+    /// Host name or IP address, without IPv6 brackets. Empty means this machine.
     pub host: String,
-    /// The port.
     pub port: u16,
 }
 
 impl Address {
-    /// Parses `host:port`; the host may be empty, and an IPv6 address may omit its brackets.
+    /// Parses `host:port`. The host may be empty, and an IPv6 address may omit its brackets.
     ///
     /// # Errors
-    /// Returns the reason, phrased to be appended after the invalid text.
+    /// Returns a reason that an error message can append to the invalid text.
     pub fn parse(text: &str) -> Result<Self, String> {
         match split_authority(text)? {
             (host, Some(port)) => Ok(Self { host, port }),
@@ -189,12 +188,12 @@ impl fmt::Display for Address {
     }
 }
 
-/// Host to connect to; an empty one is this machine, as in Go.
+/// Returns the host to connect to. As in Go, an empty host means this machine.
 fn host_or_loopback(host: &str) -> &str {
     if host.is_empty() { "127.0.0.1" } else { host }
 }
 
-/// Host, without brackets, and port of a URL's authority.
+/// Splits a URL's authority into the host, without IPv6 brackets, and the port if there is one.
 pub(super) fn split_authority(authority: &str) -> Result<(String, Option<u16>), String> {
     if authority.is_empty() {
         return Err("it has no host and no port".to_owned());
@@ -247,7 +246,8 @@ async fn connect_any<T, F: Future<Output = io::Result<T>>>(
     deadline: Deadline,
     connect: impl Fn(SocketAddr) -> F,
 ) -> Result<T, DialError> {
-    // The resolver never returns an empty list. If it did, this would report a timeout.
+    // This initial error is never returned in practice, because the resolver never yields an empty
+    // list.
     let mut failure = deadline.timeout_error("resolving its host").into();
     for (tried, &address) in addresses.iter().enumerate() {
         let left = deadline.at.saturating_duration_since(Instant::now());

@@ -1,8 +1,8 @@
-//! Lists a container's sockets through `/proc/PID/net` of one of its processes, which needs no
+//! Lists a container's sockets by reading `/proc/PID/net` of one of its processes, which needs no
 //! privilege. All functions block.
 //!
-//! To list TCP sockets the kernel walks the hash table of the whole machine, which takes 2 ms with
-//! 24 GB of memory. Reading a namespace's socket counters is 100 times faster.
+//! To list TCP sockets, the kernel walks a hash table that covers the whole machine. That takes 2
+//! ms on a machine with 24 GB of memory. Reading a namespace's socket counters is 100 times faster.
 
 use std::{
     fs::{self, File},
@@ -34,8 +34,8 @@ static PROC_ROOT: LazyLock<&str> =
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ContainerProcess(pub u32);
 
-/// Socket counters that change when a process opens or closes a port, but rarely with its
-/// connections.
+/// A network namespace's socket counts, used to detect changes cheaply. They change when a process
+/// opens or closes a port, but rarely when connections come and go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SocketCounts {
     /// TCP sockets other than established connections.
@@ -51,8 +51,8 @@ pub struct BoundSockets {
     pub udp: Vec<SocketAddr>,
 }
 
-/// Returns a process of the container with this full or short ID, in the mount `root` of `/proc`.
-/// Tries the `likely` one first, and then searches all.
+/// Returns the PID of a process in the container with this full or short ID. `root` is the path at
+/// which procfs is mounted. Tries the `likely` PID first, and then searches all processes.
 pub fn find_process(root: &str, id: &str, likely: Option<u32>) -> Option<u32> {
     let is_inside = |process: &u32| is_in_container(root, *process, id);
     likely.filter(is_inside).or_else(|| {
@@ -140,7 +140,8 @@ impl ContainerProcess {
         str::from_utf8(&buffer[..length]).ok().map(str::to_owned)
     }
 
-    /// Local addresses of the sockets in one state.
+    /// Returns the local addresses of the sockets that are in `state`, from the socket table `name`
+    /// (such as `tcp6`).
     fn local_addresses_in_state(self, name: &str, state: u8) -> io::Result<Vec<SocketAddr>> {
         let mut addresses = Vec::new();
         for line in BufReader::new(self.open(name)?)
@@ -162,7 +163,8 @@ impl ContainerProcess {
 
 impl SocketCounts {
     fn parse(ipv4: &str, ipv6: &str, snmp: &str) -> Self {
-        // `CurrEstab` is the ninth value of RFC 1213, and counts both families.
+        // `CurrEstab`, the ninth TCP value in `/proc/PID/net/snmp` (RFC 1213), counts the
+        // established connections of both IPv4 and IPv6.
         let established = counter_value(snmp, "Tcp:", 9);
         Self {
             tcp: sockets_in_use(ipv4, "TCP:") + sockets_in_use(ipv6, "TCP6:") - established,

@@ -1,6 +1,6 @@
-//! Tests how a host behind NAT can reach its own ports: directly at its interface, and through the
-//! router at its public address, which is called hairpinning (RFC 4787, section 6). No server
-//! application sees a connection or a datagram.
+//! Tests how a host behind NAT can reach its own ports. It may reach them directly at its
+//! interface, or through the router at its public address, which is called hairpinning (RFC 4787,
+//! section 6). The probes are invisible to server applications.
 
 use std::{
     io,

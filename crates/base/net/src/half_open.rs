@@ -42,10 +42,10 @@ pub(crate) async fn connect(
     let (socket, address) = tcp_socket(address, entrance)?;
     #[cfg(target_os = "linux")]
     {
-        // Linux delays the ACK by up to 200 ms (`TCP_DELACK_MAX`). A Linux-compatible system may
-        // lack the option; then the server just sees the connection.
+        // Delay the final ACK, which Linux then holds back for up to 200 ms (`TCP_DELACK_MAX`). If
+        // a Linux-compatible system lacks the option, the server just sees the connection.
         let _ = rustix::net::sockopt::set_tcp_quickack(&socket, false);
-        // Closing the socket sends a reset.
+        // A linger time of zero makes closing the socket send a reset.
         socket.set_zero_linger()?;
     }
     socket.connect(address).await

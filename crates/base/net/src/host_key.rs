@@ -42,7 +42,7 @@ use subtle::ConstantTimeEq as _;
 const KEY_DERIVATION_SALT: &[u8] = b"sidecar-tunnel/1";
 /// Domain-separation prefix of the HMAC input for a [`GossipKeyProof`].
 const KEY_PROOF_HMAC_LABEL: &[u8] = b"sidecar-pass/1";
-/// PKCS #8 encoding of an Ed25519 key, up to its seed (RFC 8410, 7).
+/// The bytes that precede the seed in the PKCS #8 encoding of an Ed25519 key (RFC 8410, section 7).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 /// Derives from a gossip key the HMAC key for [`GossipKeyProof`]s. Only the derived key leaves the
@@ -122,7 +122,7 @@ impl GossipKeyProof {
     }
 }
 
-/// Returns whether one of the proofs (`passes`) that a host presented shows that it has this key.
+/// Returns whether any of the proofs that `host` presented shows that it has `key`.
 pub fn has_valid_proof(host: Fingerprint, passes: &[GossipKeyProof], key: &TunnelKey) -> bool {
     let expected = GossipKeyProof::new(key, host);
     passes.iter().any(|pass| pass.0.ct_eq(&expected.0).into())
@@ -135,7 +135,8 @@ fn crypto_provider() -> Arc<CryptoProvider> {
     })
 }
 
-/// Returns the settings of a client that offers these `protocols`, the preferred one first.
+/// Returns the TLS configuration of a client that offers these ALPN `protocols`, the preferred one
+/// first.
 ///
 /// # Errors
 /// If the TLS library rejects a setting.
@@ -175,7 +176,7 @@ pub fn server_config(
     Ok(Arc::new(config))
 }
 
-/// Verifier that requires nothing but the peer's signature with the key that it presents.
+/// A TLS verifier that accepts any public key, as long as the peer can sign with it.
 #[derive(Debug)]
 struct AnyKeyVerifier {
     provider: Arc<CryptoProvider>,
@@ -189,7 +190,7 @@ impl AnyKeyVerifier {
     }
 }
 
-/// The methods that the verifiers of both sides have in common.
+/// Generates the signature checks that the client and server certificate verifiers share.
 macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(

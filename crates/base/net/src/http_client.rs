@@ -1,10 +1,10 @@
-//! A small HTTP/1.1 client for health checks and webhooks: one connection per request, a deadline
-//! over all of it.
+//! A small HTTP/1.1 client for health checks and webhooks. Each request has its own connection and
+//! one overall deadline.
 //!
-//! No pool, no proxies, no HTTP/2: a check must open the connection that clients of the service
-//! would have to open, and must wait for nothing but the instance. Redirects are followed as Go's
-//! client does, because checks written for Go Sidecar rely on it. [`Dialer`] opens the connections.
-//! Dropping a request closes its connection.
+//! There is no connection pool, proxy support or HTTP/2. A health check must open a connection just
+//! as the service's clients would, and its timing must depend only on the instance. Redirects are
+//! followed as in Go's client, because checks written for Go Sidecar rely on that. [`Dialer`] opens
+//! the connections. Dropping a request closes its connection.
 
 mod target;
 #[cfg(test)]
@@ -44,7 +44,7 @@ use super::{
 pub const REDIRECTS_MAX: usize = 10;
 /// Maximum number of body bytes to read; after that the connection is closed.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
-/// Maximum length of a body that is kept for messages, in bytes.
+/// Maximum number of bytes from the start of a response body that are kept for use in messages.
 pub const BODY_START_BYTES_MAX: usize = 1024;
 /// Limits on a response head: its size in bytes, and its number of header fields. Cookies and
 /// security policies can take tens of kilobytes. The connection's buffer grows this large only when
@@ -53,8 +53,8 @@ const HEAD_BYTES_MAX: usize = 256 * 1024;
 const HEAD_FIELDS_MAX: usize = 2000;
 /// Maximum number of cookies taken from a response.
 const COOKIES_MAX: usize = 32;
-/// How long to keep reading the body after the status has arrived. A server should be able to
-/// finish its response, but an endless body must not delay a good status.
+/// How long to keep reading the body after the status has arrived. This lets a server finish its
+/// response, while an endless body cannot hold up the result.
 const BODY_START_TIMEOUT: Duration = Duration::from_millis(200);
 /// Checks that a URL can be requested.
 ///
@@ -107,7 +107,7 @@ pub enum HttpError {
     /// The URL cannot be requested; nothing was sent.
     #[error("{url:?} is not a valid URL: {reason}")]
     InvalidUrl {
-        /// The URL as it was given, or as a redirect made it, without credentials.
+        /// The given URL or the target of a redirect, without credentials.
         url: String,
         /// Why the URL is invalid.
         reason: String,
@@ -227,14 +227,16 @@ impl HttpClient {
         Self { dialer }
     }
 
-    /// Requests `url` (`http` or `https`), following up to [`REDIRECTS_MAX`] redirects.
+    /// Sends a GET request to `url` (`http` or `https`), following up to [`REDIRECTS_MAX`]
+    /// redirects.
     ///
-    /// An empty host with a port, `http://:9090/x`, means this machine; the server receives
-    /// `Host: :9090`, as from Go. The whole request takes at most `limit`. `headers` replace the
-    /// client's own fields, and are not sent after a redirect to another server.
+    /// An empty host with a port, as in `http://:9090/x`, means this machine. The server then
+    /// receives `Host: :9090`, as it would from Go's client. The whole request takes at most
+    /// `limit`. `headers` override the client's default headers, and are not sent after a redirect
+    /// to another server.
     ///
     /// # Errors
-    /// When there is no HTTP response; any status is a response.
+    /// If there is no HTTP response. An error status is returned as a normal response.
     pub async fn get(
         &self,
         url: &str,
@@ -248,12 +250,12 @@ impl HttpClient {
         self.send(url, content, limit).await
     }
 
-    /// Sends a JSON document to `url` by POST, with a `Cookie` header unless `cookie` is empty.
-    /// Otherwise like [`HttpClient::get`]. Redirects are followed as Go does: with 307 and 308 the
-    /// document is sent again, with others the new URL is requested without it.
+    /// Like [`HttpClient::get`], but sends a JSON document by POST, with a `Cookie` header unless
+    /// `cookie` is empty. Redirects are handled as in Go: after 307 and 308 the document is sent
+    /// again, and after other redirects the new URL is requested without it.
     ///
     /// # Errors
-    /// When there is no HTTP response; any status is a response.
+    /// If there is no HTTP response. An error status is returned as a normal response.
     pub async fn post_json(
         &self,
         url: &str,
@@ -269,11 +271,11 @@ impl HttpClient {
         self.send(url, content, limit).await
     }
 
-    /// Requests `url` like [`HttpClient::get`], and returns once the head of the response has
-    /// arrived. The body has no timeout.
+    /// Requests `url` like [`HttpClient::get`], but returns as soon as the response headers have
+    /// arrived. Reading the body has no timeout.
     ///
     /// # Errors
-    /// When there is no HTTP response; any status is a response.
+    /// If there is no HTTP response. An error status is returned as a normal response.
     pub async fn open(&self, url: &str, limit: Duration) -> Result<StreamingResponse, HttpError> {
         let deadline = Deadline::after(limit);
         self.follow_redirects(url, RequestParts::default(), deadline)
@@ -299,12 +301,13 @@ impl HttpClient {
         Ok((status, response.read_body(bytes_max, deadline).await?))
     }
 
-    /// Requests `url` with these headers, or with `command` sends a POST without a body. Returns
-    /// once the head of the response has arrived. Redirects are not followed: the headers are meant
-    /// for this server alone.
+    /// Requests `url` with these headers, and returns once the response headers have arrived. The
+    /// request is a POST if `json` is given or `command` is true, and a GET otherwise. Redirects
+    /// are not followed, because the headers are meant for this server alone.
     ///
     /// # Errors
-    /// When there is no HTTP response, or a redirect; any other status is a response.
+    /// If there is no HTTP response, or the response is a redirect. An error status is not an
+    /// error.
     pub async fn open_without_redirects(
         &self,
         url: &str,
@@ -438,8 +441,8 @@ async fn send_request<S>(
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    // Inspect the first bytes: if the server speaks first, hyper's error does not distinguish
-    // another protocol from a broken connection.
+    // Record whether the first received bytes look like HTTP. If the server sends data before the
+    // request, hyper's error does not distinguish another protocol from a broken connection.
     let is_http = Arc::new(OnceLock::new());
     let is_http_writer = is_http.clone();
     let stream = InspectReader::new(stream, move |bytes: &[u8]| {
@@ -539,8 +542,8 @@ fn redirect_location(head: &Parts) -> Option<String> {
     (!location.is_empty()).then_some(location)
 }
 
-/// Reads the beginning of a body on a best-effort basis: it may be endless, slow or broken, and the
-/// status is already known.
+/// Reads as much of the start of a response body as is available. Errors are ignored: the status is
+/// already known, and the body may be endless, slow or broken.
 async fn read_body_start(mut body: Body, body_deadline: Instant) -> Bytes {
     let mut start = BytesMut::new();
     let mut seen = 0;
@@ -554,7 +557,8 @@ async fn read_body_start(mut body: Body, body_deadline: Instant) -> Bytes {
     start.freeze()
 }
 
-/// Formats an error with its chain of causes, since hyper's own message names only the phase.
+/// Formats an error with its chain of causes. Hyper's own message says only which step failed, not
+/// why.
 pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -26,14 +26,14 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// A connection that sends one request after the other.
+/// An HTTP/1.1 client connection, which sends one request at a time.
 #[derive(Debug)]
 pub struct HttpConnection {
     sender: SendRequest<Full<Bytes>>,
     task: Arc<AbortOnDropHandle<()>>,
 }
 
-/// Body of a response, while it arrives.
+/// A response body that is still being received.
 #[derive(Debug)]
 pub struct Body {
     incoming: Incoming,

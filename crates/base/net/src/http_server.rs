@@ -1,8 +1,8 @@
-//! The HTTP server used by xDS, `haproxy-api` and the sample service. The agent's API has its own,
-//! with limits for untrusted clients.
+//! The HTTP server used by xDS, `haproxy-api` and the sample service. The agent's API has a
+//! separate server, with limits for untrusted clients.
 //!
-//! `axum::serve` and tonic's server would each compile hyper's HTTP/1.1 and HTTP/2 again, in each
-//! calling crate.
+//! This replaces `axum::serve` and tonic's server, because each of them would compile another copy
+//! of hyper's HTTP/1.1 and HTTP/2 code into every calling crate.
 
 use std::pin::pin;
 

@@ -20,7 +20,7 @@ pub fn bridge_port(_: IpAddr) -> Option<catalog::BridgePort> {
 /// Likelihood that other hosts reach the addresses of an interface, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reachability {
-    /// A physical network card, or a virtual one that replaces it.
+    /// A physical network card, or a virtual interface that serves as the host's uplink.
     Network,
     /// An overlay, dummy or loopback interface. Its addresses mostly belong to pods or cluster
     /// services.
@@ -30,7 +30,7 @@ pub enum Reachability {
     HostOnly,
 }
 
-/// Kinds of interfaces that carry the networks of containers on top of the host's.
+/// Kinds of virtual interfaces that overlay networks for containers use.
 const OVERLAY_KINDS: [&str; 8] = [
     "dummy", "geneve", "gre", "gretap", "ip6tnl", "ipip", "sit", "vxlan",
 ];
@@ -63,12 +63,12 @@ pub fn reachability(interface: &Interface, all: &[Interface]) -> Reachability {
     }
 }
 
-/// Returns whether only this host's containers are on the link of `interface`, one of `all`. `host`
-/// is this host's address in the cluster.
+/// Returns whether `interface` leads only to containers on this host. `all` lists the host's
+/// interfaces, and `host` is its address in the cluster.
 ///
 /// Container runtimes attach containers with veth pairs, either on a bridge or with a route to each
-/// pair (Calico, Cilium). If the host is itself a container, its uplinks are veth pairs too, but
-/// those have the host's address or a subnet.
+/// pair (Calico, Cilium). If the host is itself a container, its uplinks are veth pairs too. They
+/// can be told apart because they have the host's address or a subnet.
 pub fn leads_to_containers(interface: &Interface, all: &[Interface], host: Option<IpAddr>) -> bool {
     let is_pair = |interface: &Interface| VETH_KINDS.contains(&interface.kind.as_str());
     if host.is_some_and(|host| interface.addresses.contains(&host)) {
@@ -80,7 +80,7 @@ pub fn leads_to_containers(interface: &Interface, all: &[Interface], host: Optio
     }
 }
 
-/// The ports of a bridge or bond among `all`.
+/// Returns the interfaces in `all` that are attached to the bridge or bond `master`.
 pub fn member_interfaces<'a>(
     master: &Interface,
     all: &'a [Interface],
@@ -99,8 +99,8 @@ pub fn interfaces() -> Vec<Interface> {
     })
 }
 
-/// The interfaces of this host, as far as they are known: one with the source address of the
-/// default route.
+/// Returns a single placeholder interface with the source address of the default route. Interfaces
+/// can only be listed on Linux.
 #[cfg(not(target_os = "linux"))]
 pub fn interfaces() -> Vec<Interface> {
     default_route_interface()

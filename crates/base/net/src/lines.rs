@@ -32,7 +32,7 @@ impl LineBuffer {
         }
     }
 
-    /// Adds received bytes. Lines should be popped before more is pushed.
+    /// Appends received bytes. The caller should pop all complete lines before it pushes more.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }

@@ -7,7 +7,8 @@ const EMPTY_CELL: &str = "-";
 /// Number of spaces between columns.
 const COLUMN_GAP: usize = 2;
 
-/// Rows below a heading; cells are made printable here, so that no caller can forget it.
+/// A text table with a heading row. It escapes control characters in every cell, so that no caller
+/// can forget to.
 #[derive(Debug)]
 pub(crate) struct Table {
     rows: Vec<Vec<String>>,
@@ -47,9 +48,9 @@ impl Table {
         self.rows.len() > 1
     }
 
-    /// Formats the heading and the rows, one line each if they fit into `width`. Otherwise columns
-    /// without any value are left out, and the values of those that still do not fit follow below
-    /// their row, each after its heading.
+    /// Formats the heading and the rows, one line each if they fit into `width`. If they do not
+    /// fit, empty columns are left out first. Columns that still do not fit are moved below their
+    /// row, with each value preceded by its heading.
     pub(crate) fn lines(&self, width: usize) -> Vec<String> {
         self.lines_by_row(width).concat()
     }
@@ -83,8 +84,8 @@ impl Table {
         rows
     }
 
-    /// Returns the columns that fit on a row's line, and those that are folded below it, both from
-    /// left to right.
+    /// Returns the indexes of the columns that fit on a row's line, and of the columns that must
+    /// move below it. Both lists are in left-to-right order.
     fn split_columns(&self, widths: &[usize], width: usize) -> (Vec<usize>, Vec<usize>) {
         let fit = |visible: &[usize]| {
             let needed: usize = visible

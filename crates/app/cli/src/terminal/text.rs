@@ -8,7 +8,7 @@ pub(crate) use sys::text::format_timestamp_millis;
 /// Maximum number of characters printed from one untrusted text. A name from the network could
 /// otherwise be as long as a whole catalog record.
 const PRINTED_CHARS_MAX: usize = 400;
-/// Maximum number of names in a sentence.
+/// Maximum number of names that a message lists before it only counts the rest.
 const NAMES_PER_SENTENCE_MAX: usize = 5;
 
 /// Escapes all characters that could move a cursor, change colours, or hide or reorder text, such

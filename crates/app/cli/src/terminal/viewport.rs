@@ -5,7 +5,7 @@ use super::keyboard::Scroll;
 /// Content of a screen, in lines that fit its width.
 #[derive(Debug, Default)]
 pub(crate) struct ScreenFrame {
-    /// Lines that stay in place.
+    /// Header lines, which do not scroll.
     pub(crate) head: Vec<String>,
     /// Rows that scroll, each of one or more lines.
     pub(crate) rows: Vec<Vec<String>>,
@@ -32,7 +32,8 @@ impl Viewport {
         };
     }
 
-    /// Returns at most `height` lines. If rows are missing, the last line says so.
+    /// Returns the part of the frame that fits into `height` lines. If some rows are hidden, the
+    /// last line says so.
     pub(crate) fn visible_lines(&mut self, frame: ScreenFrame, height: usize) -> Vec<String> {
         let ScreenFrame { head, rows } = frame;
         if head.len() + rows.iter().map(Vec::len).sum::<usize>() <= height {

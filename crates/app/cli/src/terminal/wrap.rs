@@ -6,7 +6,7 @@ use unicode_width::UnicodeWidthChar as _;
 /// Marker at the start of a paragraph that is a shell command. External text cannot contain it, as
 /// control characters are escaped.
 pub(crate) const COMMAND_MARKER: char = '\u{1}';
-/// End of a line that a shell joins with the next one.
+/// Line ending that makes a shell continue the command on the next line.
 const SHELL_CONTINUATION: &str = " \\";
 
 /// Breaks an item into lines of at most `width` columns; only a single word may be wider. Without a
@@ -46,9 +46,11 @@ pub(crate) fn display_width(text: &str) -> usize {
     chars.map(|char| char.width().unwrap_or(1)).sum()
 }
 
-/// Returns the indent for an item's continuation lines. If the item has a second column (after two
-/// spaces), they align with that. Otherwise they are indented a little more than the item. The
-/// exception is an indented description of the line above, which keeps its indent.
+/// Returns the indent for an item's continuation lines:
+/// - If the item has a second column (after two spaces) that starts in the left half, they align
+///   with that column.
+/// - If the item is indented by four or more columns, they keep its indent.
+/// - Otherwise they are indented two columns more than the item.
 fn hanging_indent(item: &str, width: usize) -> usize {
     let start_of = |rest: &str| display_width(&item[..item.len() - rest.trim_start().len()]);
     let second = item.trim_start().split_once("  ");
@@ -106,8 +108,8 @@ impl LineFiller {
         needed == 0 || display_width(line) + needed <= self.width
     }
 
-    /// Ends the current line unless it is blank. The next one is indented, but only as far as
-    /// leaves `needed` columns free.
+    /// Ends the current line unless it is blank, and indents the next one. The indent is reduced if
+    /// necessary to leave `needed` columns free.
     fn start_line(&mut self, needed: usize) {
         self.text.truncate(self.text.trim_end().len());
         self.text.extend((!self.text.is_empty()).then_some('\n'));
@@ -116,9 +118,9 @@ impl LineFiller {
     }
 }
 
-/// Splits a command after each space at which a shell allows a line continuation. Everything from a
-/// comment on, or from a substitution in double quotes (which may contain its own quotes), is one
-/// word.
+/// Splits a command after each space at which a line continuation may be inserted. Splitting stops
+/// at a comment, or at a command substitution inside double quotes (which may contain quotes of its
+/// own); the rest is then one word.
 fn shell_words(command: &str) -> impl Iterator<Item = &str> {
     let (mut quote, mut is_escaped, mut previous) = (None, false, ' ');
     command.split_inclusive(move |char| {

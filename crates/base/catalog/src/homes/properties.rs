@@ -1,4 +1,6 @@
-//! Hosts that move and restore a service, restart, part and meet in any order, with wrong clocks.
+//! Property tests for data homes (which host holds a service's data). Simulated hosts move and
+//! restore a service, restart, and are partitioned and reconnected, in any order and with wrong
+//! clocks.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -11,19 +13,20 @@ const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 #[derive(Debug, Clone)]
 enum Event {
-    /// An operator sets the home at one host, which syncs with the hosts that it can reach before
-    /// and after.
+    /// An operator makes `home` the service's home by running a command on the host `at`. That host
+    /// syncs with all reachable hosts before and after the decision.
     Decide {
         at: usize,
         home: usize,
         reason: HomeReason,
     },
-    /// An agent sees the service without a home.
+    /// The agent on `at` finds that the service has no home yet, and records `home` as its first
+    /// one.
     FirstStart {
         at: usize,
         home: usize,
     },
-    /// A routine comparison.
+    /// Two hosts exchange their decisions in a periodic sync, unless a partition separates them.
     Compare {
         one: usize,
         other: usize,
@@ -31,7 +34,7 @@ enum Event {
     Restart {
         at: usize,
     },
-    /// The side of the partition that each host is on.
+    /// The network is partitioned. The array holds the side that each host is on.
     Partition([u8; HOSTS.len()]),
     SetClock {
         at: usize,
@@ -56,11 +59,11 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A decision as an observer of all hosts sees it.
+/// The test's own record of a home decision, against which the hosts' tables are checked.
 #[derive(Debug)]
 struct Observed {
     home: &'static str,
-    /// Positions of the decisions that its host knew.
+    /// The earlier decisions that the deciding host knew, as indexes into `Cluster::decisions`.
     known: BTreeSet<usize>,
 }
 
@@ -70,7 +73,7 @@ struct Cluster {
     sides: [u8; HOSTS.len()],
     clocks: [u32; HOSTS.len()],
     decisions: Vec<Observed>,
-    /// Positions of the decisions that have reached each host.
+    /// For each host, the decisions that have reached it, as indexes into `decisions`.
     known: [BTreeSet<usize>; HOSTS.len()],
 }
 
@@ -123,7 +126,8 @@ impl Cluster {
         self.tables[at]
             .record_decision(DB, Some(HOSTS[home]), occasion)
             .unwrap();
-        // Repeating the current home records no decision.
+        // Choosing the host that already is the home leaves the table unchanged, and does not count
+        // as a decision.
         if self.tables[at] != before {
             let (home, known) = (HOSTS[home], self.known[at].clone());
             self.known[at].insert(self.decisions.len());
@@ -139,15 +143,16 @@ impl Cluster {
         }
     }
 
-    /// One pass collects the decisions, and the next one spreads them.
+    /// Syncs the host `at` twice with every host that it can reach. The first pass collects their
+    /// decisions, and the second spreads them.
     fn compare_with_all(&mut self, at: usize) {
         for other in self.reached_by(at).repeat(2) {
             self.compare(at, other);
         }
     }
 
-    /// The homes of the decisions that this host knows, and that no other one among them has
-    /// followed.
+    /// Returns the homes named by the latest decisions that the host `at` knows. A decision counts
+    /// as latest unless another of these decisions was made with knowledge of it.
     fn latest(&self, at: usize) -> BTreeSet<&str> {
         let known = &self.known[at];
         let is_followed = |position: &usize| {
@@ -178,7 +183,8 @@ proptest! {
             return Ok(());
         };
         prop_assert!(latest.contains(home.host().unwrap()), "{home:?} is none of {latest:?}");
-        // Only hosts that were chosen in a partition are reported.
+        // Every host that is reported as conflicting must have been chosen by a concurrent
+        // decision, on another side of a partition.
         prop_assert!(home.conflicting_hosts().iter().all(|rival| latest.contains(rival)), "{home:?}, {latest:?}");
     }
 

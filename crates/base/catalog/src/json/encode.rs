@@ -29,7 +29,8 @@ fn escape_like_go(document: serde_json::Result<String>) -> String {
         return document;
     }
     let mut escaped = String::with_capacity(document.len() + 64);
-    // Outside of strings, JSON has none of these characters.
+    // In JSON these characters occur only inside strings, so they can be replaced throughout the
+    // document.
     for character in document.chars() {
         if GO_ESCAPED_CHARS.contains(&character) {
             escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
@@ -81,7 +82,7 @@ impl Serialize for RecordJson<'_> {
                     port = Cow::Owned(entry);
                 }
             } else if service.is_tombstone() && port.claim_state != ClaimState::Holding {
-                // Only peers have a use for the claim state of an instance that is gone.
+                // Hide the claim state of a removed instance from API clients. Only peers need it.
                 port.to_mut().claim_state = ClaimState::Holding;
             }
             match port.is_private() {

@@ -32,8 +32,8 @@ impl Deadlines {
         down.map(|(host, _)| host)
     }
 
-    /// Sets the deadline of a record, or of a host's down state if `id` is `None`. Clears it with
-    /// `None`.
+    /// Sets when the record `id` expires or, if `id` is `None`, when the down host is forgotten. If
+    /// `at` is `None`, clears the deadline.
     pub(super) fn set(&mut self, host: &Arc<str>, id: Option<&Arc<str>>, at: Option<Instant>) {
         let key = (host.clone(), id.cloned());
         let before = self.by_key.get(&key).copied();
@@ -65,7 +65,7 @@ impl Deadlines {
 
 #[cfg(test)]
 impl Deadlines {
-    /// Records that have a deadline.
+    /// Returns the host and ID of each record that has a deadline.
     pub(super) fn records(&self) -> Vec<(Arc<str>, Arc<str>)> {
         let keys = self.by_key.keys().cloned();
         keys.filter_map(|(host, id)| Some((host, id?))).collect()

@@ -19,7 +19,8 @@ impl CatalogState {
             if !host.supersedes(known) {
                 return;
             }
-            // A peer leaves out instances if its response would be too long.
+            // Keep the known instances if the new entry has none: a peer omits them when its
+            // response would be too long.
             if host.instances.is_empty() {
                 host.instances.clone_from(&known.instances);
             }
@@ -40,7 +41,7 @@ impl CatalogState {
         self.view.version += 1;
     }
 
-    /// Removes the entries that are older than [`DEPARTED_LIFESPAN`].
+    /// Forgets the hosts that died or left more than [`DEPARTED_LIFESPAN`] ago.
     pub fn expire_departed(&mut self, now: Now) {
         for (name, host) in &self.view.departed.clone() {
             if is_expired(host, now.wall) {

@@ -16,7 +16,7 @@ use crate::{
 /// change with them.
 pub(super) struct HostUpdate<'a> {
     pub(super) host: &'a mut HostRecords,
-    /// Membership state of the host when the current records were stored.
+    /// Membership state of the host before this update.
     pub(super) before: HostMembership,
     /// Current membership state of the host.
     pub(super) presence: HostMembership,
@@ -24,12 +24,13 @@ pub(super) struct HostUpdate<'a> {
     pub(super) deadlines: &'a mut Deadlines,
     pub(super) claims: &'a mut ClaimIndex,
     pub(super) recent: &'a mut Option<Arc<RecentChange>>,
-    /// Changes visible to readers: the instance as they see it now, and as they saw it before.
+    /// The changes that are visible to readers, each as the instance's new and previous record.
     pub(super) changed: Vec<(Arc<Service>, Option<Arc<Service>>)>,
 }
 
 impl HostUpdate<'_> {
-    /// Stores a record in place of the current one, or re-evaluates the current one.
+    /// Stores a record in place of the current one. Passing the stored record again recomputes its
+    /// deadline and how snapshots show it.
     pub(super) fn put(
         &mut self,
         record: Arc<Service>,

@@ -1,4 +1,4 @@
-//! Enforcement of the limits for one host; [`crate::load`] has the rules.
+//! Enforces the per-host limits on instances and ports. [`crate::load`] describes the rules.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ impl CatalogState {
                 continue;
             };
             let presence = self.host_membership(&name);
-            // A host that is down keeps its port cut-off for when it returns. This host's own
-            // records are never dropped.
+            // Hosts that are down are skipped below, so the same ports stay hidden when they
+            // return. This host's own records are never dropped.
             let has_surplus =
                 host.load.instances > HOST_INSTANCES_MAX && name != self.view.hostname;
             if presence == HostMembership::Down || !(has_surplus || host.needs_port_limit_check) {
@@ -75,8 +75,8 @@ impl HostRecords {
         Some(id)
     }
 
-    /// Updates the host's load for a changed entry, and notes whether the port cut-off may have
-    /// moved.
+    /// Updates the host's instance and port counts for a changed entry, and notes whether the set
+    /// of instances with hidden ports must be recomputed.
     pub(super) fn update_load(&mut self, old: Option<&RecordEntry>, new: Option<&RecordEntry>) {
         let [old, new] = [old, new].map(|entry| entry?.live_record().map(AsRef::as_ref));
         if old.map(port_limit_rank) == new.map(port_limit_rank) {

@@ -7,8 +7,8 @@ use super::{CatalogState, Now};
 use crate::{SILENCE_GRACE, Service, SilenceStage, SilentHost, Status};
 
 impl CatalogState {
-    /// Lists a member that has stopped responding at `address` as silent. Must be called before
-    /// [`CatalogState::member_down`].
+    /// Starts the grace period of a member that has stopped responding at `address`; see
+    /// [`SilentHost`]. Must be called before [`CatalogState::member_down`].
     pub fn mark_host_silent(&mut self, name: &str, address: SocketAddr, now: Now) {
         let Some(host) = self.view.hosts.get(name) else {
             return;
@@ -28,7 +28,7 @@ impl CatalogState {
         Arc::make_mut(&mut self.view.silent).insert(host.name.clone(), silent);
     }
 
-    /// Ends the grace period of a host, if it is silent.
+    /// Ends a host's grace period after being declared dead, if it is in one.
     pub fn unmark_host_silent(&mut self, name: &str) {
         if !self.view.silent.contains_key(name) {
             return;
@@ -38,7 +38,8 @@ impl CatalogState {
         self.view.version += 1;
     }
 
-    /// Advances silent hosts whose current stage has timed out.
+    /// Advances the grace period of hosts that were just declared dead: confirms a death that was
+    /// not refuted in time, and drops hosts whose grace period has ended.
     pub(super) fn advance_silent_hosts(&mut self, now: Now) {
         self.unmark_silent_hosts(|host| host.since + SILENCE_GRACE <= now.monotonic);
         let hosts = Arc::make_mut(&mut self.view.silent).values_mut();

@@ -1,5 +1,5 @@
-//! The Docker API requests that change state. They have no timeout, since containers have
-//! user-defined ones.
+//! The Docker API requests that change state. They have no timeout, because their duration depends
+//! on user settings such as a container's stop grace period.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use crate::{
     types::{ExecCommand, IdOnly},
 };
 
-/// Maximum size of a response. The response for a new volume repeats its label.
+/// Maximum size of a response body, in bytes. It is large because the response to creating a volume
+/// echoes the volume's labels.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 
 impl DockerClient {

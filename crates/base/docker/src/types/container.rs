@@ -17,7 +17,7 @@ const SHORT_ID_DIGITS: usize = 12;
 /// Values of labels by name.
 pub(super) type Labels = BTreeMap<String, Option<String>>;
 
-/// An object of which only the ID is read.
+/// A JSON response of which only the ID field is read.
 #[derive(Deserialize)]
 pub(crate) struct IdOnly {
     #[serde(rename = "Id")]
@@ -108,7 +108,7 @@ struct FixedAddresses {
     ipv6: Option<String>,
 }
 
-/// One port of a container; published when it has a public port.
+/// A port in a container listing. It is published on the host only if `public` is set.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct PublishedPort {
     #[serde(rename = "IP")]
@@ -140,7 +140,8 @@ impl Container {
         has_pause && self.command.as_deref() == Some("") && !self.has_port_labels()
     }
 
-    /// Whether the listing has an ID in place of the image reference.
+    /// Whether Docker lists the container's image by its ID instead of its name, as happens once
+    /// the tag has moved to another image.
     pub fn has_image_id(&self) -> bool {
         let image = self.image();
         let id = image.strip_prefix("sha256:").unwrap_or(image);
@@ -181,7 +182,7 @@ impl Container {
         format!("{} ({})", self.display_name(), short_id(&self.id))
     }
 
-    /// A label's value; a label without one is empty.
+    /// Returns the value of a label. A label that exists without a value yields an empty string.
     pub fn label(&self, name: &str) -> Option<&str> {
         let value = self.labels.as_ref()?.get(name)?;
         Some(value.as_deref().unwrap_or_default())
@@ -220,8 +221,8 @@ impl Container {
         self.ports.as_deref().unwrap_or_default()
     }
 
-    /// The container's name with its leading slash, as naming patterns expect; empty if it has
-    /// none.
+    /// The container's name with its leading slash, which the regex for service names expects;
+    /// empty if the container has no name.
     pub fn full_name(&self) -> &str {
         let mut names = self.names.iter().flatten();
         names.next().map_or("", String::as_str)
@@ -243,8 +244,8 @@ impl Container {
         self.state == Some(ContainerState::Paused)
     }
 
-    /// Whether the container is running. Daemons that do not list the state list only running
-    /// containers.
+    /// Whether the container is running. A missing state counts as running, because daemons that
+    /// omit the state list only running containers.
     pub fn is_running(&self) -> bool {
         matches!(self.state, None | Some(ContainerState::Running))
     }
@@ -316,8 +317,9 @@ impl Container {
         mode.strip_prefix("container:")
     }
 
-    /// Returns a copy with the networks of `owner`, and with those of the owner's ports that this
-    /// container's labels name. The other ports belong to other containers.
+    /// Returns a copy of a container that shares the network namespace of `owner`. The copy gets
+    /// the owner's networks, and the owner's ports for which this container has a `ServicePort_`
+    /// label. The remaining ports belong to other containers.
     pub fn in_network_of(&self, owner: &Self) -> Self {
         let is_named = |port: &&PublishedPort| self.port_label(port.private()).is_some();
         Self {
@@ -391,7 +393,7 @@ impl Container {
         container
     }
 
-    /// Returns a copy that also exposes those of the given ports that its listing lacks.
+    /// Returns a copy with the `exposed` ports added, unless the container already lists them.
     pub fn with_exposed_ports<'a>(&self, exposed: impl Iterator<Item = &'a PublishedPort>) -> Self {
         let mut ports = self.ports().to_vec();
         for port in exposed {
@@ -426,14 +428,16 @@ impl NetworkSettings {
         addresses.filter_map(|address| address.as_ref()?.parse().ok())
     }
 
-    /// The aliases in all networks. Listings lack them.
+    /// Returns the container's aliases in all networks. Only an inspect response has them; a
+    /// container list does not.
     pub fn aliases(&self) -> impl Iterator<Item = &String> {
         self.attachments()
             .flat_map(|attachment| &attachment.aliases)
             .flatten()
     }
 
-    /// The links in all networks, as `target:name`. Listings lack them.
+    /// Returns the container's legacy links in all networks, as `target:name`. Only an inspect
+    /// response has them; a container list does not.
     pub fn links(&self) -> impl Iterator<Item = &String> {
         self.attachments()
             .flat_map(|attachment| &attachment.links)
@@ -472,8 +476,9 @@ impl NetworkAttachment {
 }
 
 impl PublishedPort {
-    /// Builds the port `private`, such as `80/tcp`, for a container that is not running. Without a
-    /// fixed host port, the container port's number is used.
+    /// Builds the entry for a container port such as `80/tcp` while the container is not running.
+    /// If Docker would choose the host port at random, the container port's number serves as a
+    /// placeholder.
     pub(super) fn for_stopped_container(
         private: &str,
         ip: Option<String>,

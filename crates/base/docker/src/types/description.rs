@@ -192,15 +192,15 @@ impl HostConfig {
     }
 }
 
-/// Reads `null` like an absent key.
+/// Deserializes `null` as the type's default value, like an absent key.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
-/// Deserializes a list of strings, ignoring any other shape, since the error message could quote a
-/// secret.
+/// Deserializes a list of strings, and silently skips anything else. A deserialization error could
+/// quote a secret, such as an environment variable.
 fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     let list = Value::deserialize(deserializer)?;
     let entries = list.as_array().into_iter().flatten();

@@ -136,7 +136,8 @@ fn event_action(event: RawEvent) -> EventAction {
     let names_container = !id.is_empty();
     let of_container = match (event.kind.as_deref(), action.as_str()) {
         (Some("network"), "connect" | "disconnect") => {
-            // Docker's actor is the network, Podman's the container.
+            // For a network event, Docker reports the network as the actor, whereas Podman reports
+            // the container.
             let container = actor.attribute("container").or(actor.id.as_deref());
             return container.map_or(EventAction::Other, |id| EventAction::Network(id.to_owned()));
         }

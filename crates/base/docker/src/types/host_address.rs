@@ -5,7 +5,7 @@ use std::net::IpAddr;
 /// The host addresses on which a published port listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostAddress {
-    /// All addresses of both families. Podman lists no address for them.
+    /// All IPv4 and IPv6 addresses. Podman lists this as an empty address.
     All,
     /// All IPv4 addresses: `0.0.0.0`.
     AllIpv4,

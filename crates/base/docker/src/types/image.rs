@@ -4,7 +4,7 @@ use serde::Deserialize;
 
 use super::description::Config;
 
-/// An image, listed or inspected.
+/// A Docker image, as returned by a list or inspect request.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Image {

@@ -38,7 +38,7 @@ impl DaemonInfo {
     /// Returns the values that identify a daemon: `Name`, `DockerRootDir` and `ID`. The ID alone is
     /// not enough, as cloned machines share it.
     pub fn identifying_values(self) -> Vec<String> {
-        // Podman generates a new ID for each response.
+        // Use the ID only for Docker, because Podman generates a new one for each response.
         let id = self.id.filter(|_| self.is_docker);
         let values = [self.name, self.docker_root_dir, id];
         values.into_iter().map_while(|value| value).collect()
@@ -50,8 +50,8 @@ impl DaemonInfo {
         words.any(|word| word.starts_with("io.containerd.snapshotter"))
     }
 
-    /// Whether a daemon restart gives containers new ports. Podman keeps its containers, although
-    /// it reports `live-restore` as disabled.
+    /// Whether a daemon restart gives containers new ports. This never applies to Podman, which
+    /// keeps its containers running although it reports `live-restore` as disabled.
     pub(crate) fn reassigns_ports_on_restart(&self) -> bool {
         self.is_docker && self.live_restore_enabled == Some(false)
     }

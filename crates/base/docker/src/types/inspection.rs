@@ -31,8 +31,8 @@ pub struct ContainerDetails {
     pub image: Option<String>,
     /// The ports that the container publishes on fixed host ports, even while it is not running.
     pub port_bindings: Vec<PortBinding>,
-    /// All ports that the container has when it runs. A port that is published on a random host
-    /// port is given the container port's number.
+    /// All ports that the container has when it runs. For a port that is published on a random host
+    /// port, the container port's number serves as a placeholder.
     pub ports: Vec<PublishedPort>,
     /// End of the last run by the Docker daemon's clock, in nanoseconds since the epoch.
     pub ended_at: Option<i64>,
@@ -56,7 +56,8 @@ pub struct ContainerDetails {
 /// Result of a container's Docker health check (`HEALTHCHECK`).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EngineHealth {
-    /// Whether the instance works; `None` while it starts and there is no result.
+    /// Whether the health check passes; `None` while the container is starting and there is no
+    /// result yet.
     pub healthy: Option<bool>,
     /// Beginning of the check's last output; empty if that is unknown.
     pub output: String,
@@ -72,8 +73,8 @@ pub struct PortBinding {
 }
 
 impl PortBinding {
-    /// Reads a binding of the container's port `private`, such as `80/tcp`; `None` for a random
-    /// port.
+    /// Parses the host binding of a container port such as `80/tcp`. Returns `None` if Docker
+    /// chooses the host port at random.
     fn from_host_port(private: &str, binding: &HostPort) -> Option<Self> {
         let (_, protocol) = private.split_once('/').unwrap_or((private, "tcp"));
         let numbers = binding.host_port.as_deref()?;

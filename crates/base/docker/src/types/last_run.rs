@@ -1,5 +1,5 @@
-//! The last completed run of a container, derived from events, since a restart erases its exit code
-//! and start time from the inspection.
+//! A container's last completed run. It is reconstructed from events, because a restart overwrites
+//! the exit code and start time that `docker inspect` shows.
 
 use std::time::Duration;
 

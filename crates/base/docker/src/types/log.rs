@@ -5,7 +5,8 @@
 
 const STDOUT_STREAM_ID: u8 = 1;
 
-/// Returns the standard output, followed by the other streams.
+/// Decodes the frames of Docker's multiplexed log. Returns the text of standard output, followed by
+/// that of the other streams.
 pub(crate) fn demultiplex_log(mut log: &[u8]) -> String {
     let (mut output, mut messages) = (Vec::new(), Vec::new());
     while let [stream @ 0..=3, 0, 0, 0, rest @ ..] = log

@@ -1,4 +1,4 @@
-//! A container's mounts, and rules for which of them certainly hold no data.
+//! A container's mounts, and the rules that identify mounts without persistent data.
 
 use std::path::Path;
 
@@ -60,7 +60,8 @@ pub fn is_anonymous_volume(name: &str) -> bool {
 /// Whether an anonymous volume at this container path is scratch space. This does not apply to
 /// named volumes, which the user wants to keep.
 pub fn is_scratch_path(path: &str) -> bool {
-    // Match only these exact paths: Kafka keeps its messages in `/tmp/kafka-logs`.
+    // Do not match subdirectories, which may hold real data: Kafka keeps its messages in
+    // `/tmp/kafka-logs`.
     let is_temporary = ["/tmp", "/var/tmp"]
         .map(Path::new)
         .contains(&Path::new(path));

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use super::container::Labels;
 
-/// A network, listed or inspected.
+/// A Docker network, as returned by a list or inspect request.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Network {

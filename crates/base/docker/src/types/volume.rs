@@ -10,7 +10,7 @@ pub(crate) struct Volumes {
     pub(crate) volumes: Option<Vec<Volume>>,
 }
 
-/// A volume, listed or inspected.
+/// A Docker volume, as returned by a list or inspect request.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Volume {

@@ -44,7 +44,8 @@ struct ProcessScan {
     listeners: Vec<SocketAddr>,
 }
 
-/// Returns the filter for each port; `None` if no visible table has its connections.
+/// Returns, for each port, the filter that selects its connections; `None` if they are in no socket
+/// table that this process can read.
 pub(super) fn socket_filters(ports: &[InstancePort]) -> Vec<Option<SocketFilter>> {
     let survey = scan_processes();
     ports
@@ -94,10 +95,10 @@ fn scan_processes() -> ProcessScan {
     survey
 }
 
-/// Returns the PID that started first, as a container's first process outlives the others. That
-/// need not be the lower number, since PIDs wrap around.
+/// Returns the PID of the process that started first, because a container's first process outlives
+/// the others. That need not be the lower PID, since PIDs wrap around.
 fn older_process(one: u32, other: u32) -> u32 {
-    /// The position of `starttime` among the fields after the program's name.
+    /// Index of `starttime` in `/proc/PID/stat`, counted from the field after the program's name.
     const START_TIME_FIELD_INDEX: usize = 19;
     let start_time = |process: &u32| {
         let status = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
@@ -120,9 +121,9 @@ fn network_namespace_id(process: &str) -> Option<u64> {
     Some(fs::metadata(format!("/proc/{process}/net/tcp")).ok()?.ino())
 }
 
-/// Returns the local and remote port of each TCP connection of a process; empty if it is in another
-/// network namespace. If its descriptors are hidden, as with file capabilities, returns all
-/// connections in the namespace.
+/// Returns the local and remote port of each TCP connection of a process. Returns nothing if the
+/// process is in another network namespace. If its file descriptors cannot be read, as for a binary
+/// with file capabilities, returns all connections in the namespace.
 pub fn ports_of_process(process: u32) -> Vec<(u16, u16)> {
     let other = network_namespace_id(&process.to_string());
     if other.is_none() || other != network_namespace_id("self") {
@@ -166,8 +167,8 @@ impl SocketFilter {
             let SocketEntry {
                 local, peer, state, ..
             } = *socket;
-            // After the server has closed its socket, the end of its response may still be on the
-            // way.
+            // Count FIN_WAIT_1 as open: the server has closed its socket, but the end of its
+            // response may still be in transit.
             let is_served = matches!(
                 state,
                 STATE_ESTABLISHED | STATE_SYN_RECEIVED | STATE_FIN_WAIT_1

@@ -1,7 +1,7 @@
-//! Parsed URL of a check: the address to connect to and the request target. Pure.
+//! Parses HTTP URLs into the address to connect to and the request target. No I/O.
 //!
-//! As tolerant as Go's `net/url` and `net/http` where users may rely on it (an empty host, blanks
-//! in a path, credentials). Also accepts an IPv6 address without brackets, since
+//! The parser is as tolerant as Go's `net/url` and `net/http` where users may rely on it (an empty
+//! host, blanks in a path, credentials). It also accepts an IPv6 address without brackets, since
 //! `http://{{ host }}:{{ tcp 80 }}/` expands to one on an IPv6 host.
 
 use std::fmt;
@@ -133,7 +133,7 @@ impl HttpUrl {
     }
 }
 
-/// The URL for messages: without credentials.
+/// Formats the URL without its credentials, so that it is safe to show in messages.
 impl fmt::Display for HttpUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let url = format!("{}://{}{}", self.scheme, self.authority, self.path);
@@ -147,9 +147,11 @@ impl fmt::Debug for HttpUrl {
     }
 }
 
-/// A URL for messages: credentials are replaced by an ellipsis. They end at the last `@`, since
-/// users forget to encode `/`, `?`, `#` and `@` in passwords. Only a valid host and port before the
-/// path stay visible.
+/// Returns the URL with its credentials replaced by an ellipsis, for use in messages.
+///
+/// Everything up to the last `@` counts as credentials, because users forget to percent-encode `/`,
+/// `?`, `#` and `@` in passwords. If that part starts with a valid host and port followed by a
+/// path, the host and port stay visible.
 pub fn without_credentials(url: &str) -> String {
     let scheme = url.find("://").map_or("", |end| &url[..end + "://".len()]);
     // A colon or an `@` before the scheme may belong to credentials, too.

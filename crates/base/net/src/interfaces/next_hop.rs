@@ -13,11 +13,11 @@ pub fn next_hop_to(destination: SocketAddr) -> io::Result<NextHop> {
     crate::linux::rtnetlink::next_hop_to(destination).map_err(io::Error::other)
 }
 
-/// Returns whether `destination` is an address of this host, which then is the source of packets to
-/// itself.
+/// Fallback for systems other than Linux. It only detects whether `destination` is an address of
+/// this host, by checking whether packets to it have that same address as their source.
 ///
 /// # Errors
-/// None on this system.
+/// Never fails on these systems.
 #[cfg(not(target_os = "linux"))]
 pub fn next_hop_to(destination: SocketAddr) -> io::Result<NextHop> {
     let ip = destination.ip().to_canonical();

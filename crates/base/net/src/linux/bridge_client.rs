@@ -40,7 +40,8 @@ const RTPROT_STATIC: u8 = 4;
 pub struct BridgeClient {
     /// Index of the bridge.
     pub bridge: u32,
-    /// Unused address in the bridge's network, and the length of the network's prefix.
+    /// An unused address in the bridge's subnet, for the test client. `prefix_bits` is the subnet's
+    /// prefix length.
     pub address: Ipv4Addr,
     pub prefix_bits: u8,
     /// The bridge's own address, which is the client's default gateway.
@@ -119,8 +120,9 @@ impl BridgeClient {
         send_change_request(RTM_NEWROUTE, create, &route)
     }
 
-    /// Builds the request for a veth pair with one end on the bridge and the other in this thread's
-    /// namespace. The latter end cannot be brought up until the pair exists.
+    /// Builds the netlink request for a veth pair with one end on the bridge and the other in this
+    /// thread's network namespace. The end in the namespace starts down, because it cannot be
+    /// brought up until the pair exists.
     fn veth_pair_request(self) -> Vec<u8> {
         let mut peer = link_header(0, 0);
         let thread = gettid().as_raw_pid().to_ne_bytes();

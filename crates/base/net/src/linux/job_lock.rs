@@ -1,5 +1,6 @@
-//! Protocol between a job's lock container and the agent on its host: one request and one reply per
-//! connection.
+//! Protocol between the agent and a lock container, which holds the lock that keeps a Compose job
+//! (such as a migration) from running on two hosts at once. Each connection carries one request and
+//! one reply.
 //!
 //! The Unix socket has the same directory and type as the one for [stand-ins](super::stand_in), the
 //! placeholder containers that carry a service's name. The lock container's image outlives upgrades
@@ -18,10 +19,10 @@ use super::{stand_in, unix_socket::is_trusted};
 
 /// Name of the agent's socket in the directory that stand-ins mount.
 pub const SOCKET_NAME: &str = "locks.sock";
-/// Maximum length of a message: a request with the names of some hundred services.
+/// Maximum length of a message, in bytes. Enough for a request that names a few hundred services.
 const MESSAGE_BYTES_MAX: usize = 32 << 10;
 
-/// Request for the lock of a job.
+/// A request for the lock that keeps a Compose job from running on two hosts at once.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockRequest {
     /// The job's name, such as `shop/migrate`.
@@ -39,7 +40,8 @@ pub enum AgentQuery {
     /// replying.
     MayExit {
         service: String,
-        /// Time since the stand-in's stop signal. Only 0.6.0 agents use it.
+        /// Time since the stand-in received its stop signal. Only agents of version 0.6.0 read this
+        /// field.
         waited: Duration,
     },
 }
@@ -77,7 +79,7 @@ impl AgentQuery {
         })
     }
 
-    /// Asks the agent whose socket is in this directory.
+    /// Sends this query to the agent whose socket is in `directory`, and returns the reply.
     pub async fn send(&self, directory: &Path) -> io::Result<AgentReply> {
         let mut agent = stand_in::connect_at(&directory.join(SOCKET_NAME))?;
         agent.write_all(self.to_string().as_bytes()).await?;

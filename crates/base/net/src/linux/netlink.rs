@@ -24,7 +24,7 @@ pub const NLMSG_DONE: u16 = 3;
 /// Address families of IPv4 and IPv6.
 pub const AF_INET: u8 = 2;
 pub const AF_INET6: u8 = 10;
-/// Size of the receive buffer; pieces of a dump are shorter.
+/// Size of the receive buffer, in bytes. Large enough for any single datagram of a netlink dump.
 const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Reason for a failed request to the kernel.
@@ -160,7 +160,7 @@ impl<'a> Iterator for Messages<'a> {
     }
 }
 
-/// An address as the kernel encodes it.
+/// Encodes an IP address as the value of a netlink attribute.
 pub fn ip_bytes(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),

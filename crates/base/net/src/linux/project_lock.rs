@@ -23,8 +23,8 @@ pub fn lock_name(command: &str, project: &str) -> String {
     format!("sidecar-{command}-{project:.PROJECT_NAME_CHARS_MAX$}")
 }
 
-/// Takes the lock, which is held until the socket is dropped. Returns `Ok(None)` if abstract
-/// sockets are forbidden, which must not block a deploy.
+/// Takes the lock, which is held until the returned socket is dropped. If the system forbids
+/// abstract sockets, returns `Ok(None)`, so that a deploy can go ahead without the lock.
 pub fn try_lock(name: &str) -> Result<Option<UnixDatagram>, LockHeld> {
     match SocketAddr::from_abstract_name(name).and_then(|address| UnixDatagram::bind_addr(&address))
     {

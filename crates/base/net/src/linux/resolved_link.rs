@@ -36,7 +36,7 @@ pub fn register(zone: &str, server: SocketAddr) -> io::Result<()> {
     if !Path::new("/lib/systemd/systemd").exists() {
         return Ok(());
     }
-    // Versions before 246 accept no port.
+    // systemd-resolved before version 246 accepts no port, so omit the default one.
     let address = match server.port() {
         53 => server.ip().to_string(),
         _ => server.to_string(),
@@ -66,8 +66,8 @@ pub fn unregister() {
     if rtnetlink::delete_link(INTERFACE_INDEX).is_err() {
         return;
     }
-    // A running resolved deletes the file shortly. Wait for that, so that it does not delete a
-    // newly written file instead.
+    // If systemd-resolved is running, it soon deletes the settings file itself. Wait for that, so
+    // that it does not delete the file of a later registration instead.
     let file = link_settings_directory().join(INTERFACE_INDEX.to_string());
     for _ in (0..20).take_while(|_| file.exists()) {
         std::thread::sleep(std::time::Duration::from_millis(10));

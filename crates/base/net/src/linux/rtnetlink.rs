@@ -1,5 +1,5 @@
-//! Interfaces, addresses and routes of this host by rtnetlink(7), so that no image needs an `ip`
-//! program.
+//! Reads and changes this host's interfaces, addresses and routes through rtnetlink(7), so that
+//! container images need no `ip` program.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,8 @@ const RTM_DELADDR: u16 = 21;
 const RTM_GETADDR: u16 = 22;
 /// Size of `struct ifaddrmsg`: family, prefix length, flags, scope, index.
 const ADDRESS_HEADER_BYTES: usize = 8;
-/// Address attributes. They differ only on point-to-point links, where the first is the peer's.
+/// Netlink attributes that hold an interface's IP address. They differ only on point-to-point
+/// links, where `IFA_ADDRESS` is the peer's address.
 pub(super) const IFA_ADDRESS: u16 = 1;
 pub(super) const IFA_LOCAL: u16 = 2;
 /// Address flag that skips duplicate address detection.
@@ -107,7 +108,8 @@ pub(crate) fn source_towards(destination: IpAddr) -> Option<IpAddr> {
     route_to((destination, 0).into(), read).ok()?
 }
 
-/// Passes the route to `destination` to `read`. Returns `None` if there is none.
+/// Looks up the route to `destination`, and parses the kernel's reply with `read`. Returns `None`
+/// if there is no route.
 fn route_to<T>(
     destination: SocketAddr,
     read: impl Fn(&[u8]) -> Option<T>,
@@ -233,8 +235,8 @@ pub(super) fn read_u32(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_ne_bytes)
 }
 
-/// Adds an address of this host alone (`/32` or `/128`) to the loopback interface. Succeeds if the
-/// interface has it already.
+/// Adds a single address (`/32` or `/128`) to the loopback interface. Succeeds if the interface
+/// already has it.
 ///
 /// # Errors
 /// Usually missing privileges: this process needs the capability `NET_ADMIN`.
@@ -285,7 +287,7 @@ fn add_address(address: IpAddr, index: u32) -> Result<(), NetlinkError> {
     create_if_missing(RTM_NEWADDR, &message)
 }
 
-/// Creates an object, unless it exists.
+/// Sends a request that creates an interface or address. Succeeds if it already exists.
 fn create_if_missing(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
     match send_change_request(kind, NLM_F_EXCL | NLM_F_CREATE, message) {
         Err(NetlinkError::Refused(error)) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -302,7 +304,8 @@ pub fn check_address_privilege() -> Result<(), NetlinkError> {
     use io::ErrorKind::{PermissionDenied, Unsupported};
     let message = address_header(IpAddr::from([127, 0, 0, 1]), 0, UNUSED_INTERFACE_INDEX);
     match send_change_request(RTM_DELADDR, 0, &message) {
-        // The request passed the privilege check and failed for the missing interface.
+        // The request got past the privilege check, and only failed because the interface does not
+        // exist.
         Err(NetlinkError::Refused(error))
             if !matches!(error.kind(), PermissionDenied | Unsupported) =>
         {

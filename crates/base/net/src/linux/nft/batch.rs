@@ -18,7 +18,7 @@ pub mod kind {
     pub const NFT_MSG_GETGEN: u8 = 16;
 }
 
-/// Family of the agent's table: IPv4 and IPv6.
+/// The nf_tables family of the agent's tables, `inet`, which covers both IPv4 and IPv6.
 pub const NFPROTO_INET: u8 = 1;
 const NFPROTO_UNSPEC: u8 = 0;
 
@@ -56,7 +56,7 @@ fn write_nfnetlink_message(
     });
 }
 
-/// Messages that take effect together.
+/// A sequence of nf_tables messages that the kernel applies atomically.
 #[derive(Debug)]
 pub struct Batch {
     bytes: Vec<u8>,
@@ -95,9 +95,9 @@ impl Batch {
         self.bytes.len()
     }
 
-    /// Finishes the batch. Returns its bytes and two sequence numbers: that of the begin delimiter,
-    /// which the kernel cites when it rejects the whole batch, and that of the last message, which
-    /// it acknowledges.
+    /// Finishes the batch, and returns its bytes and two sequence numbers. The first belongs to the
+    /// begin marker; the kernel refers to it when it rejects the whole batch. The second belongs to
+    /// the last message, which the kernel acknowledges.
     pub fn finish(mut self) -> (Vec<u8>, u32, u32) {
         if let Some(last) = self.last {
             let flags = last + 6;

@@ -50,7 +50,8 @@ pub fn for_each_base_chain(take: &mut dyn FnMut(BaseChain<'_>)) -> Result<(), Ne
     })
 }
 
-/// Returns `None` for a regular chain, which has neither hook nor type.
+/// Parses a chain from a netlink message. Returns `None` unless it is a base chain, since other
+/// chains have neither hook nor type.
 fn parse(message: &[u8]) -> Option<BaseChain<'_>> {
     let (subhead, attributes) = message.split_first_chunk::<NFGENMSG_BYTES>()?;
     let attributes = AttributeReader::new(attributes);

@@ -40,7 +40,7 @@ impl ChangeSubscription {
     /// Waits for a change since the last call. Cancel safe.
     pub async fn next(&mut self) {
         sleep_until(self.quiet_until).await;
-        // The content does not matter, so a short buffer may cut it off.
+        // Only the arrival of a message matters, so it is fine that this short buffer truncates it.
         let mut buffer = [0; 16];
         drop(self.socket.recv(&mut buffer).await);
         for _ in 0..DISCARDED_MESSAGES_MAX {

@@ -95,8 +95,8 @@ impl ConntrackEntry {
 /// Returns whether local packets to this host's address `ip` are known to bypass conntrack, and
 /// therefore NAT.
 ///
-/// The test sends a datagram from a socket to itself. If it is tracked, the entry exists before
-/// that call returns.
+/// The test sends a datagram from a socket to itself. If the datagram is tracked, its conntrack
+/// entry exists by the time the send returns.
 pub fn is_loopback_untracked(ip: IpAddr) -> bool {
     let send = || {
         let socket = UdpSocket::bind((ip, 0))?;

@@ -1,9 +1,10 @@
-//! Expressions of nf_tables rules. Each evaluates the packet or registers, and continues or ends
-//! the rule.
+//! Builds the expressions of nf_tables rules. An expression inspects the packet or the registers,
+//! and then either lets the rule continue or ends it.
 
 use crate::linux::netlink::attributes::AttributeWriter;
 
-/// The first of the 16 registers of four bytes. A longer value also occupies the following ones.
+/// Number of the first of nf_tables' 16 four-byte registers. A longer value spills into the
+/// following registers.
 pub const FIRST_REGISTER: u32 = 8;
 
 /// Packet properties that the `meta` expression can load.
@@ -15,7 +16,7 @@ pub const META_INPUT_KIND: u32 = 26;
 pub const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 pub const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
 
-/// Offset of the flags in a TCP header, and two of them (RFC 9293, 3.1).
+/// Offset of the flags byte in a TCP header, followed by its SYN and ACK bits (RFC 9293, 3.1).
 pub const TCP_FLAGS_OFFSET: u32 = 13;
 pub const TCP_FLAG_SYN: u8 = 0x02;
 pub const TCP_FLAG_ACK: u8 = 0x10;
@@ -88,9 +89,11 @@ impl ExpressionWriter<'_, '_> {
         .equals(&[1])
     }
 
-    /// Appends a `tproxy` expression. It looks up the packet's socket at the address in the
-    /// registers, and matches only if that socket is transparent. Whether or not it matches, a SYN
-    /// that has a listener removes an earlier connection's TIME_WAIT socket.
+    /// Appends a `tproxy` expression, which looks for a socket at the address in the registers, and
+    /// matches only if that socket is transparent.
+    ///
+    /// The lookup has a side effect, even without a match: if the packet is a SYN and there is a
+    /// listener, the kernel removes the TIME_WAIT socket of an earlier connection.
     pub fn tproxy(&mut self, family: u8) -> &mut Self {
         self.add("tproxy", |attributes| {
             attributes.put_u32(1, family.into());

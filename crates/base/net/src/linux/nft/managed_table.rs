@@ -64,7 +64,8 @@ impl ManagedTable {
         Ok(true)
     }
 
-    /// Like [`Self::update`], unless another process has replaced the table.
+    /// Like [`Self::update`], but does nothing if another process has changed or replaced the
+    /// table.
     pub fn update_if_owned(&mut self, wanted: Option<SetElements>) -> Result<(), NftError> {
         if self.is_unchanged()? {
             return self.update(wanted);
@@ -75,8 +76,9 @@ impl ManagedTable {
         Ok(())
     }
 
-    /// Whether the table still has the expected rules and elements. Reads them back only if the
-    /// nf_tables generation has changed, which is usually due to another table.
+    /// Whether the table still has the expected rules and elements. They are read from the kernel
+    /// only if the ruleset's generation number has changed. Usually that is caused by a change to
+    /// another table.
     fn is_unchanged(&mut self) -> Result<bool, NftError> {
         let Some(expected) = self.generation else {
             return Ok(false);
@@ -112,7 +114,8 @@ impl ManagedTable {
         let mut batch = self.nft_connection()?.new_batch();
         let table = &ruleset.table;
         let name = |attributes: &mut AttributeWriter<'_>| attributes.put_string(1, table);
-        // Ensures that there is a table to delete.
+        // Create the table before deleting it, so that the deletion cannot fail for a missing
+        // table.
         batch.add(kind::NFT_MSG_NEWTABLE, NLM_F_CREATE, name);
         batch.add(kind::NFT_MSG_DELTABLE, 0, name);
         if wanted.is_some() {
@@ -129,8 +132,8 @@ impl ManagedTable {
         } else {
             read_rules(self.nft_connection()?, table)?
         };
-        // An unexpected generation means that another program made a concurrent change. The rules
-        // just read may then be that program's, so the state stays unknown.
+        // If the generation is not the expected one, another program made a concurrent change. The
+        // rules that were just read may then be that program's, so the table's state stays unknown.
         let expected = generation.wrapping_add(commits);
         self.generation = (self.nft_connection()?.generation()? == expected).then_some(expected);
         Ok(())

@@ -10,14 +10,14 @@ use crate::linux::netlink::{
     protocols::NETLINK_NETFILTER,
 };
 
-/// Requested send buffer size, large enough for the elements of all 65,535 ports. Setting it needs
-/// privileges in the initial user namespace; without them batches are limited to
-/// [`BATCH_BYTES_MIN`].
+/// Requested size of the send buffer, large enough for a batch with set elements for all 65,535
+/// ports. Setting it needs privileges in the initial user namespace. Without them, batches are
+/// limited to [`BATCH_BYTES_MIN`].
 const SEND_BUFFER_BYTES: usize = 64 * 1024 * 1024;
-/// Batch size that always fits: the default buffer has 212,992 bytes, some of them for the kernel's
-/// own data.
+/// The batch size limit if the send buffer cannot be enlarged. The default buffer has 212,992
+/// bytes, some of which the kernel uses for its own data.
 const BATCH_BYTES_MIN: usize = 64 * 1024;
-/// Size of the receive buffer. The parts of a dump are shorter.
+/// Size of the receive buffer, in bytes. Large enough for any single datagram of a netlink dump.
 const RECEIVE_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum attempts for a dump that is interrupted by changes.
 const DUMP_ATTEMPTS_MAX: usize = 16;
@@ -67,8 +67,8 @@ impl std::fmt::Debug for NftConnection {
 impl NftConnection {
     pub fn open() -> Result<Self, NftError> {
         let socket = netlink::connect(NETLINK_NETFILTER).map_err(NftError::Socket)?;
-        // Errors come without the failed message, and with an extended error message if the kernel
-        // has one.
+        // Ask the kernel not to echo the failed request in an error, and to add an explanatory text
+        // if it has one.
         socket.set_cap_ack(true).map_err(NftError::Socket)?;
         socket.set_ext_ack(true).map_err(NftError::Socket)?;
         let forced =
@@ -122,7 +122,8 @@ impl NftConnection {
         }
     }
 
-    /// Generation of nf_tables in this network namespace. Every change increments it.
+    /// Returns the generation number of the nf_tables ruleset in this network namespace. The kernel
+    /// increments it with every change.
     pub fn generation(&mut self) -> Result<u32, NftError> {
         let mut generation = None;
         self.request(
@@ -153,7 +154,8 @@ impl NftConnection {
         Err(NftError::DumpInterrupted)
     }
 
-    /// Sends one request and reads all responses. Returns whether no change interrupted them.
+    /// Sends one request, and passes each response to `take`. Returns `false` if a concurrent
+    /// change to nf_tables interrupted the dump, so that the responses may be inconsistent.
     fn request(
         &mut self,
         kind: u8,
@@ -163,7 +165,7 @@ impl NftConnection {
     ) -> Result<bool, NftError> {
         let sequence = self.sequence;
         self.sequence = sequence.wrapping_add(1);
-        // The acknowledgement marks the end of a response that is not a dump.
+        // Unless this is a dump, request an acknowledgement, which marks the end of the response.
         let flags = if flags == 0 { NLM_F_ACK } else { flags };
         let mut bytes = Vec::new();
         batch::write_nft_message(&mut bytes, kind, flags, sequence, fill);
@@ -210,7 +212,7 @@ impl NftConnection {
 /// The error in a message of the kind [`netlink::NLMSG_ERROR`]; `None` for an acknowledgement.
 fn kernel_error(message: &Message<'_>) -> Option<NftError> {
     let error = message.result().err()?;
-    // The header of the failed message follows the error code.
+    // The explanatory attributes follow the 4-byte error code and the header of the failed request.
     let reason = (message.flags & NLM_F_ACK_TLVS != 0)
         .then(|| message.content.get(4 + HEADER_BYTES..))
         .flatten()

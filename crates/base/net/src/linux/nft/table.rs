@@ -63,7 +63,7 @@ impl Ruleset {
         FIRST_REGISTER + if self.bind.is_ipv4() { 1 } else { 4 }
     }
 
-    /// Offset and length of the destination in the network header.
+    /// Returns the offset and length of the destination address in the IP header.
     pub fn destination_field(&self) -> (u32, u32) {
         match self.bind {
             IpAddr::V4(_) => (16, 4),
@@ -109,7 +109,7 @@ impl Ruleset {
         });
     }
 
-    /// Adds a set, or with a `value` a map.
+    /// Adds a set to the batch, or a map if a `value` type is given.
     pub fn add_set(&self, batch: &mut Batch, name: &str, key: DataType, value: Option<DataType>) {
         batch.add(kind::NFT_MSG_NEWSET, NLM_F_CREATE, |attributes| {
             attributes.put_string(1, &self.table);
@@ -142,7 +142,7 @@ impl Ruleset {
         );
     }
 
-    /// Adds or deletes the element of a set or map with this key.
+    /// Appends a message that adds or deletes, depending on `kind`, one element of a set or map.
     pub fn write_element_change(
         &self,
         batch: &mut Batch,
@@ -187,14 +187,14 @@ pub fn protocol_and_port_key(protocol: u8, port: u16) -> Vec<u8> {
     [[protocol, 0, 0, 0], port_key(port)].concat()
 }
 
-/// Encodes address and port in register layout.
+/// Encodes an address and port as nf_tables stores them in registers.
 pub fn encode_socket_address(address: SocketAddr) -> Vec<u8> {
     let mut bytes = ip_bytes(address.ip());
     bytes.extend(port_key(address.port()));
     bytes
 }
 
-/// Parses an address with port.
+/// The inverse of [`encode_socket_address`].
 pub fn decode_socket_address(bytes: &[u8]) -> Option<SocketAddr> {
     let (ip, &[high, low, _, _]) = bytes.split_last_chunk()?;
     let port = u16::from_be_bytes([high, low]);
