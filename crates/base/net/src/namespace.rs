@@ -9,8 +9,9 @@ use std::{io, net::SocketAddr};
 use catalog::NetworkNamespace;
 use tokio::net::TcpSocket;
 
-/// Creates a TCP socket for connecting to `address`, inside the network namespace `entrance` if
-/// given. Also returns the address to connect to.
+/// Creates a TCP socket for connecting to `address`, inside the given network namespace if there is
+/// one. Also returns the address to connect to, since the IP address may differ inside the
+/// namespace.
 ///
 /// # Errors
 /// As [`run_in_namespace`].
@@ -69,8 +70,9 @@ pub fn run_in_namespace<T>(
     if other.metadata()?.ino() != inode {
         return Err(io::ErrorKind::NotFound.into());
     }
-    // First check that the thread could return: the owner of a user namespace may enter its network
-    // namespaces, but not come back.
+    // Enter this thread's own namespace first, to check that the thread will be able to return. The
+    // owner of a user namespace may enter the network namespaces in it, yet lack the privilege to
+    // come back.
     enter(&own)?;
     enter(&other)?;
     let created = create();

@@ -96,7 +96,7 @@ fn parse_objects<T: PemObject>(text: &[u8]) -> Vec<Result<T, PemError>> {
 struct PemSection<'a> {
     /// The rest of the first line, after `-----BEGIN `.
     label: &'a [u8],
-    /// Number of that line, from 1.
+    /// Line number of the section's `BEGIN` line, counted from 1.
     line: usize,
     fault: Option<PemError>,
     base64: Zeroizing<Vec<u8>>,

@@ -94,7 +94,8 @@ fn conflicting_inodes(tables: &str, protocol: Protocol, address: SocketAddr) -> 
     {
         let ips = [local.ip().to_canonical(), wanted];
         if ips[0].is_ipv4() != wanted.is_ipv4() {
-            // `::` includes IPv4, unless its socket is for IPv6 only. The tables do not show that.
+            // A socket bound to `::` also covers IPv4, unless it has `IPV6_V6ONLY`. The tables do
+            // not show that option, so this conflict is only a possible one.
             if ips.iter().any(|ip| ip.is_ipv6() && ip.is_unspecified()) {
                 possible.push(inode);
             }

@@ -1,4 +1,4 @@
-//! Distinction between public addresses and those of local networks. Pure.
+//! Tells public IP addresses from those of local networks. No I/O.
 
 use std::net::IpAddr;
 

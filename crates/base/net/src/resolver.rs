@@ -38,8 +38,8 @@ use crate::interfaces::source_towards;
 use sys::files::file_fingerprint::FileFingerprint;
 use sys::process::descriptors;
 
-/// Maximum time in the cache, regardless of the time to live: health checks repeat a name every few
-/// seconds.
+/// Maximum time for which an answer is cached, even if its TTL is longer. The cache exists because
+/// health checks look up the same name every few seconds.
 const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of names in the cache.
 const CACHED_NAMES_MAX: usize = 1024;
@@ -141,8 +141,8 @@ impl Resolver {
         let (host, name) = (self.host_rx.as_ref()?.borrow(), name.to_ascii_lowercase());
         let address = *host.static_addresses.get(&name)?;
         if host.own_names.contains(&name) {
-            // The name refers to this host: clients get whichever of the static address and the
-            // host's address the server listens on.
+            // The name refers to this host. Return both the static address and the host's address,
+            // because clients get whichever of the two the server listens on.
             return Some([address].into_iter().chain(host.address).collect());
         }
         // Do not override a loopback name: unrelated checks also use `localhost`, and may need its
@@ -190,12 +190,12 @@ impl Resolver {
         Ok(addresses)
     }
 
-    /// The socket addresses of a name, the best reachable first. An SRV name such as
-    /// `_sidecar._tcp.example.com` stands for its targets and their ports, in the order of their
-    /// priorities. Never empty.
+    /// Resolves a name to socket addresses, the most reachable first. An SRV name such as
+    /// `_sidecar._tcp.example.com` resolves to its targets with their ports, ordered by priority.
+    /// The result is never empty.
     ///
     /// # Errors
-    /// No name server answers, or the name has no address.
+    /// If no name server answers, or the name has no address.
     pub async fn lookup_socket_addresses(
         &self,
         name: &str,
@@ -237,7 +237,8 @@ impl Resolver {
     }
 }
 
-/// Whether this is the name of SRV records: a service and a protocol (RFC 2782) before the domain.
+/// Whether `name` is an SRV name, which begins with a service label and a protocol label, as in
+/// `_sidecar._tcp.example.com` (RFC 2782).
 fn is_srv_name(name: &str) -> bool {
     let mut labels = name.split('.');
     let is_service = labels.next().is_some_and(|label| label.starts_with('_'));
@@ -320,8 +321,8 @@ enum LookupKind {
     Services,
 }
 
-/// Queries the candidates for `name` in order, until one has records. Boxed, since each crate that
-/// awaits an `async fn` compiles its own copy.
+/// Queries each name that the search list yields for `name`, in order, until one has records. The
+/// future is boxed, since each crate that awaits an `async fn` compiles its own copy.
 fn query_with_search_list<'a>(
     settings: &'a ResolvConf,
     name: &'a str,
@@ -359,7 +360,7 @@ fn query_with_search_list<'a>(
     })
 }
 
-/// The addresses of an absolute name, of both families.
+/// Queries the A and AAAA records of a fully qualified name concurrently, and merges the answers.
 async fn addresses(settings: &ResolvConf, name: &Name) -> Result<QueryAnswer, QueryError> {
     let mut v4 = std::pin::pin!(query(settings, name, RecordType::A));
     if settings.is_v4_only {

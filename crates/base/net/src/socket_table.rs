@@ -12,7 +12,7 @@ pub(crate) const STATE_UNCONNECTED: u8 = 7;
 pub(crate) const STATE_CLOSE_WAIT: u8 = 8;
 pub(crate) const STATE_LISTEN: u8 = 10;
 
-/// One line of a table.
+/// One socket, parsed from a line of a table such as `/proc/net/tcp`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SocketEntry {
     pub(crate) local: SocketAddr,

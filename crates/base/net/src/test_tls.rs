@@ -13,14 +13,14 @@ use rustls::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// A dialer that trusts only the tests' root.
+/// Returns a dialer that trusts only the test root CA.
 pub fn trusting_dialer() -> Dialer {
     let root = include_bytes!("../tests/vectors/tls/root.der");
     let root = CertificateDer::from(&root[..]);
     Dialer::with_root_certificates(Resolver::default(), vec![root]).unwrap()
 }
 
-/// The server's side, with a certificate of that root for 127.0.0.1.
+/// Returns a TLS acceptor whose certificate for 127.0.0.1 is issued by the test root CA.
 pub fn acceptor(protocol: &[u8]) -> TlsAcceptor {
     let certificate = include_bytes!("../tests/vectors/tls/localhost.der");
     let key = include_bytes!("../tests/vectors/tls/localhost.key.der");

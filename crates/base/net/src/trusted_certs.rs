@@ -97,8 +97,8 @@ impl CertPaths {
 /// default file and `SSL_CERT_DIR` the default directory. Blocks.
 ///
 /// # Errors
-/// If there are none, the locations that the variables name have none, or file descriptors have run
-/// out.
+/// If no certificate is found, if the variables are set but point to no certificate, or if file
+/// descriptors have run out.
 pub fn load_system_roots() -> io::Result<Vec<CertificateDer<'static>>> {
     let named = CertPaths::from_variables(|name| env::var_os(name));
     load_roots(&named, CertPaths::system_defaults())
@@ -120,8 +120,8 @@ fn load_roots(
         }
         default.load_into(&mut loaded);
     }
-    // Fail if file descriptors ran out, or some certificates would be missing for the life of this
-    // process.
+    // Fail if file descriptors ran out while loading. Continuing would leave some certificates
+    // missing for the life of this process.
     let is_short = |error: &rustls_native_certs::Error| is_caused_by_exhaustion(error);
     if let Some(at) = loaded.errors.iter().position(is_short) {
         return Err(io::Error::other(loaded.errors.swap_remove(at)));
@@ -219,8 +219,8 @@ impl TrustedCertVerifier {
                 && trusted.any(|der| Certificate::parse(der).as_ref().is_some_and(is_issuer))
     }
 
-    /// Whether a CA in the server's chain has name constraints. rustls does not apply those to
-    /// common names.
+    /// Whether a CA in the server's chain has name constraints. This matters when matching the
+    /// common name, because rustls does not check that name against the constraints.
     fn has_name_constraints(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -228,8 +228,8 @@ impl TrustedCertVerifier {
     ) -> bool {
         let sent = iter::once(end_entity).chain(intermediates);
         let sent: Option<Vec<_>> = sent.map(|der| Certificate::parse(der)).collect();
-        // A certificate that cannot be parsed may come from a constrained CA, so assume that it
-        // does.
+        // If a certificate cannot be parsed, err on the safe side and assume that the chain has
+        // constraints.
         let Some(sent) = sent else { return true };
         let is_above = |issuer: &Certificate| {
             issuer.has_name_constraints()

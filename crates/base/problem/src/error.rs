@@ -29,7 +29,8 @@ pub enum Exit {
     /// An instance that the command waited for is not healthy, still exists, or still has
     /// connections.
     Unhealthy = 6,
-    /// The instances are as expected, but not every host has confirmed that it routes accordingly.
+    /// The instances have reached the expected state, but not every host has confirmed that its
+    /// routes reflect that state.
     Unrouted = 7,
 }
 
@@ -58,7 +59,8 @@ impl From<u8> for Exit {
 /// The reason why a command failed. The SSH sessions of `sidecar up` send it as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Error {
-    /// The process exit code. It is [`Exit::Ok`] only if the reader closed the output pipe.
+    /// The process exit code. It is [`Exit::Ok`] only if the command stopped because its output
+    /// pipe was closed, as by `head`.
     pub exit: Exit,
     /// The error message. May contain control characters from the network, which `Display` escapes.
     pub problem: Box<Problem>,
@@ -72,8 +74,8 @@ impl Error {
 
     /// Creates an error from a plain message, without a separate cause and remedy.
     pub fn msg(text: impl Into<String>) -> Self {
-        // The `part` is a placeholder: only `doctor` shows that field, and reads it from the
-        // agent's API.
+        // `"agent"` is a placeholder for [`Problem::part`] that users never see. Only `doctor`
+        // prints that field, and it gets its problems from the agent's API.
         Problem::failed("agent", text).into()
     }
 
@@ -93,7 +95,8 @@ impl Error {
         Self::new(self.exit, self.problem.fix(remedy))
     }
 
-    /// Adds what was done after the failure, such as a rollback, in front of the remedy.
+    /// Prepends `outcome` to the remedy. It tells the user what the command did after the failure,
+    /// such as a rollback.
     #[must_use]
     pub fn with_outcome(self, outcome: &str) -> Self {
         let remedy = join_non_empty(outcome, "; ", &self.problem.remedy);

@@ -13,16 +13,16 @@ use crate::{Code, Problem, Severity};
 pub enum Mark {
     /// No problem.
     Ok,
-    /// Notable, or not optimal.
+    /// The step found something that deserves attention, but is not a failure.
     Warning,
-    /// A problem.
+    /// The step found a problem.
     Failed,
 }
 
 /// One step of an explanation or diagnosis.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Finding {
-    /// Subject of the step; a stable identifier, for programs.
+    /// Stable identifier of what the step checked, for use in scripts.
     pub step: String,
     /// Whether the step passed, has a warning, or failed.
     pub state: Mark,
@@ -32,8 +32,8 @@ pub struct Finding {
     pub cause: Option<String>,
     /// How to fix the problem. The text ends with the command, if there is one.
     pub fix: Option<String>,
-    /// The command from `fix` on its own: a line for a shell, or `NAME=value` for a setting of the
-    /// agent.
+    /// Only the command that `fix` ends with: a shell command line, or `NAME=value` for a setting
+    /// of the agent.
     pub command: Option<String>,
     /// Machine-readable code of the step's problem. Not serialised.
     #[serde(skip)]

@@ -83,8 +83,9 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub code: Option<Code>,
-    /// Redacted text that replaces all others for readers who may not see the arguments and output
-    /// of health checks; `None` if the problem cannot contain those.
+    /// Redacted text that is shown instead of the problem's other texts to readers who may not see
+    /// the arguments and output of health checks. `None` if the problem contains nothing
+    /// confidential.
     #[serde(skip)]
     pub headline: Option<Box<str>>,
 }
@@ -148,7 +149,8 @@ impl Problem {
     }
 
     /// Marks the problem as confidential, because its texts may quote the arguments or output of a
-    /// health check. `headline` is the redacted replacement, and must quote neither.
+    /// health check. Unauthorised readers see `headline` instead, so it must not quote either of
+    /// those.
     #[must_use]
     pub fn confidential(mut self, headline: &str) -> Self {
         self.headline = Some(headline.into());

@@ -60,8 +60,8 @@ impl Default for Reporter {
 }
 
 impl Reporter {
-    /// Logs only at the level `debug` from now on, for problems that the reader of the log cannot
-    /// solve.
+    /// Makes this reporter log only at `debug` level from now on. Use it for problems that whoever
+    /// reads this log cannot fix.
     pub fn make_quiet(&mut self) {
         self.is_quiet = true;
     }
@@ -100,8 +100,8 @@ impl Reporter {
         lock_registry().insert(self.key, problems);
     }
 
-    /// Replaces this reporter's problem without logging, for conditions that usually resolve
-    /// themselves. Only for reporters that never log.
+    /// Replaces this reporter's problem without logging it, for conditions that usually resolve
+    /// themselves. Do not mix this with [`Self::set`] on one reporter.
     pub fn set_unlogged(&mut self, problem: Option<Problem>) {
         lock_registry().insert(self.key, Vec::from_iter(problem));
     }

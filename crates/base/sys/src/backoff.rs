@@ -20,7 +20,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Creates a backoff whose first attempt is due at once.
+    /// Creates a backoff whose delays start at `first` and double up to `max`. No delay is pending
+    /// at first.
     pub const fn new(first: Duration, max: Duration) -> Self {
         Self {
             first,

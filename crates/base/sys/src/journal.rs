@@ -8,7 +8,7 @@ use std::collections::{VecDeque, vec_deque::Iter};
 
 use tokio::sync::watch;
 
-/// The latest entries, oldest first.
+/// A bounded log of consecutively numbered entries. It keeps the latest ones, oldest first.
 #[derive(Debug)]
 pub struct Journal<T> {
     entries: VecDeque<T>,

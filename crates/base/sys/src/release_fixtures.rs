@@ -11,10 +11,11 @@ use serde_json::Value;
 
 use crate::files::state_file::{StateDirectory, StateFile};
 
-/// Returns the commit and the path of a file or directory, for each release that has it.
+/// Finds the fixture file or directory `name` in each recorded release. Returns pairs of the
+/// release's commit and the fixture's path.
 ///
 /// # Panics
-/// If none has it.
+/// If no release has this fixture.
 pub fn fixture_paths(name: &str) -> Vec<(String, PathBuf)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/vectors/released");
     let mut paths = Vec::new();
@@ -28,10 +29,11 @@ pub fn fixture_paths(name: &str) -> Vec<(String, PathBuf)> {
     paths
 }
 
-/// Returns the commit and the text of a file, for each release that has it.
+/// Reads the fixture file `name` of each recorded release. Returns pairs of the release's commit
+/// and the file's text.
 ///
 /// # Panics
-/// If none has it.
+/// If no release has this fixture.
 pub fn fixture_files(name: &str) -> Vec<(String, String)> {
     let read = |(commit, path)| (commit, fs::read_to_string(path).expect("a vector is text"));
     fixture_paths(name).into_iter().map(read).collect()
@@ -56,10 +58,11 @@ pub fn gossip_messages(kind: &str) -> Vec<String> {
     texts
 }
 
-/// Asserts that this version reads JSON messages as a `T`, and writes them with all their values.
+/// Asserts that this version can decode each recorded JSON message as a `T`, and encode it again
+/// without losing a value.
 ///
 /// # Panics
-/// If it does not.
+/// If a message fails to decode or loses a value.
 pub fn assert_messages_survive<T: Serialize + DeserializeOwned>(
     messages: impl IntoIterator<Item = String>,
 ) {

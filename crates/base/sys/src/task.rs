@@ -46,14 +46,15 @@ pub fn spawn_blocking<T: Send + 'static>(
 
 /// Runs blocking work on another thread, and returns its result. A panic propagates to the caller.
 pub async fn run_blocking_work<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    // With a boxed result, all callers share one type of task.
+    // Box the result, so that Tokio's task code is compiled once instead of once per result type.
     let result = spawn_blocking(|| -> Box<dyn Any + Send> { Box::new(work()) }).await;
     match result.map_err(JoinError::try_into_panic) {
         Ok(value) => *value
             .downcast()
             .expect("invariant: it is the result of `work`"),
         Err(Ok(panic)) => resume_unwind(panic),
-        // The runtime is shutting down, and drops the caller, too.
+        // The task was cancelled because the runtime is shutting down. Just wait, as the runtime
+        // will drop the caller too.
         Err(Err(_)) => pending().await,
     }
 }

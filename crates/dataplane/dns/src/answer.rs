@@ -17,7 +17,7 @@ use super::{
 /// Maximum length of an answer by UDP. Packets of this size are never fragmented; fragments get
 /// lost and can be forged.
 pub(super) const UDP_RESPONSE_BYTES_MAX: u16 = 1232;
-/// Maximum length of an answer over UDP to a client that does not announce a limit with EDNS.
+/// Maximum length of a UDP response, in bytes, if the client does not announce a limit with EDNS.
 const NON_EDNS_BYTES_MAX: u16 = 512;
 /// Maximum number of addresses or ports in an answer. If there are more, each answer has a
 /// different selection.
@@ -242,8 +242,9 @@ impl ResponseWriter<'_> {
         Ok(())
     }
 
-    /// Adds the targets' addresses, as additional records, for the SRV records that start at offset
-    /// `at`. Clients query any that do not fit separately.
+    /// Adds the A and AAAA records of the SRV targets to the additional section. `at` is the offset
+    /// of the first SRV record in the response. Addresses that do not fit are left out, and clients
+    /// query them separately.
     fn write_srv_target_addresses<'a>(
         &mut self,
         endpoints: impl Iterator<Item = &'a super::service::ServiceEndpoint>,
@@ -251,11 +252,12 @@ impl ResponseWriter<'_> {
     ) -> Result<(), ProtoError> {
         let mut last = None;
         for endpoint in endpoints {
-            // The target's name follows the owner name, the fixed fields, priority, weight and
-            // port.
+            // Offset of the target's name in this SRV record. It follows the owner name (a 2-byte
+            // pointer), the fixed fields, and 6 bytes of priority, weight and port.
             let target = at + 2 + EncodedRecord::DATA_OFFSET + 6;
             at += 2 + endpoint.srv.bytes().len();
-            // Write each address once. The endpoints of one address are adjacent.
+            // Write each IP address only once. The endpoints are sorted, so those with the same IP
+            // address are adjacent.
             if last.replace(endpoint.ip) == Some(endpoint.ip) {
                 continue;
             }

@@ -26,7 +26,8 @@ pub fn to_dns_label(name: &str) -> Option<String> {
     (!label.is_empty() && label.len() <= LABEL_BYTES_MAX).then(|| label.to_owned())
 }
 
-/// Services by label, and the reasons for services without a label.
+/// The result of assigning DNS labels: the service that got each label, and why other services got
+/// none.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceLabels<'a> {
     /// The service that has each label.

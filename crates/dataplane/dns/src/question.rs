@@ -16,7 +16,7 @@ const ADDITIONAL_RECORDS_MAX: u16 = 4;
 pub(super) struct Question<'a> {
     /// Header of the response, with the fields that the query determines.
     pub(super) head: Metadata,
-    /// The query, and its bytes, which the answer repeats unchanged.
+    /// The question section, parsed and as raw bytes. The response repeats those bytes unchanged.
     pub(super) query: Option<(Query, &'a [u8])>,
     pub(super) edns: Option<Edns>,
 }
@@ -55,9 +55,9 @@ impl<'a> Question<'a> {
         let bytes = message
             .get(HEADER_BYTES..decoder.index())
             .unwrap_or_default();
-        // Reject a name that contains a compression pointer, because the response points into it.
-        // Without one, the question is exactly the labels, the root label (1 byte), and type and
-        // class (4 bytes).
+        // Reject a name that contains a compression pointer, because the response's own pointers
+        // refer to offsets in this name. An uncompressed question has exactly the length of its
+        // labels, the root label (1 byte), and type and class (4 bytes).
         let labels = query.name.iter().map(|label| label.len() + 1);
         if bytes.len() != labels.sum::<usize>() + 1 + 4 {
             return Some(question);

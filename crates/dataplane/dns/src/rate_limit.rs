@@ -7,11 +7,11 @@ use std::{
     net::IpAddr,
 };
 
-/// Per-second budget of a source address, in response bytes. Only the bytes beyond twice the size
-/// of the query count. Enough for 50 long responses.
+/// Number of UDP response bytes that one source address may receive per second, enough for 50 long
+/// responses. Only the part of a response that exceeds twice the size of its query counts.
 const RESPONSE_BYTES_PER_SECOND: usize = 64 * 1024;
-/// Number of counters. Source addresses are hashed to them; addresses that share one at worst retry
-/// over TCP needlessly.
+/// Number of rate counters. Each source address is hashed to one of them. A collision at worst
+/// makes a client retry over TCP needlessly.
 const RATE_COUNTER_SLOTS: usize = 1024;
 /// Length of the headers of IPv4 and UDP.
 const IP_UDP_HEADER_BYTES: usize = 28;
@@ -38,8 +38,9 @@ impl Default for ResponseRateLimiter {
 }
 
 impl ResponseRateLimiter {
-    /// Returns whether an answer of `answer` bytes may be sent to the source of a query of
-    /// `query_bytes` bytes. `second` returns the current time in seconds, on any clock.
+    /// Charges a response to the budget of `source`, and returns whether it may be sent. The two
+    /// sizes are those of the query and of its response, in bytes. The closure returns the current
+    /// time in seconds, on any clock.
     pub(super) fn allows(
         &mut self,
         source: IpAddr,
@@ -49,11 +50,12 @@ impl ResponseRateLimiter {
     ) -> bool {
         let free = 2 * (query_bytes + IP_UDP_HEADER_BYTES);
         let sent = answer + IP_UDP_HEADER_BYTES;
-        // Packets from a loopback address cannot come from another host.
+        // Exempt small responses, which amplify little, and loopback sources, which another host
+        // cannot spoof.
         if sent <= free || source.is_loopback() {
             return true;
         }
-        // A client with one IPv6 address usually has a whole /64 of them.
+        // Limit IPv6 clients per /64 network, as a client usually controls a whole one.
         let network = match source.to_canonical() {
             IpAddr::V4(ip) => u64::from(ip.to_bits()),
             IpAddr::V6(ip) => (ip.to_bits() >> 64) as u64,

@@ -1,4 +1,5 @@
-//! Records in wire format, prepared once so that an answer is only assembled.
+//! DNS records in wire format. They are encoded in advance, so answering a query only has to copy
+//! them.
 
 use std::net::IpAddr;
 

@@ -54,8 +54,8 @@ pub(super) struct ServiceEndpoint {
 }
 
 impl ServiceRecords {
-    /// Builds the records of the service with this label, under the domain `instances`. Reuses
-    /// `before` if it was built from the same inputs.
+    /// Builds the records of the service with this DNS label. `instances` is the parent domain of
+    /// its instances' names. Returns `before` if that was built from the same inputs.
     pub(super) fn build_or_reuse(
         label: &str,
         instances: &Name,

@@ -42,7 +42,8 @@ pub struct DnsStatus {
     pub trouble: Option<String>,
     /// Number of services that have a DNS name.
     pub services: usize,
-    /// Reasons why other services have no name of their own, at most 1,024.
+    /// One sentence for each service that has no DNS name, giving the reason. At most 1,024 are
+    /// listed.
     pub nameless: Vec<String>,
     /// Number of queries, by record type and outcome.
     #[serde(skip_deserializing)]

@@ -53,7 +53,7 @@ pub struct ZoneSettings {
     pub server: IpAddr,
     /// Whether all traffic of this host goes through tunnels: `SIDECAR_PRIVATE`.
     pub is_private: bool,
-    /// Whether all hosts share the loopback interface of one machine.
+    /// Whether all hosts of the cluster run on one machine, and so share its loopback interface.
     pub one_machine: bool,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Zone {
     pub(super) ns: EncodedRecord,
     /// Records of each service, keyed by its DNS label.
     services: HashMap<Box<[u8]>, Arc<ServiceRecords>>,
-    /// Reasons why services have no names of their own, one sentence each.
+    /// One sentence for each service that has no DNS name, giving the reason.
     pub(super) nameless: Vec<String>,
 }
 
@@ -77,7 +77,8 @@ pub(super) struct Zone {
 pub(super) enum ZoneLookup<'a> {
     /// The name is outside of the zone.
     OutsideZone,
-    /// The name is in the zone, and its last `apex` bytes are the zone's name.
+    /// The name is in the zone. `apex` is the length in bytes of its suffix that is the zone's own
+    /// name.
     InZone {
         apex: usize,
         /// Node of the name; `None` if the name does not exist.
@@ -109,16 +110,17 @@ fn has_dns_ports(instance: &catalog::Service) -> bool {
     })
 }
 
-/// Returns the services that own a ServicePort, healthy or not. Programs such as nginx resolve a
-/// name once, at their start, and exit if it does not exist.
+/// Returns the services that own a ServicePort. Unhealthy services are included so that their names
+/// keep resolving: programs such as nginx resolve a name once, at startup, and exit if it does not
+/// exist.
 fn services_owning_ports<'a>(routes: &'a Routes, snapshot: &'a Snapshot) -> BTreeSet<&'a str> {
     let routed = routes.by_port.values().chain(routes.udp.values());
     let mut owners = BTreeSet::from_iter(routed.map(|route| &*route.service));
     if routes.vacant.is_empty() {
         return owners;
     }
-    // A tcp-mode port without healthy instances has no route, so look for its service among the
-    // instances that were excluded from the routes.
+    // A tcp-mode port without healthy instances has no route, so find its owner in the catalog's
+    // records. Skip claims that were excluded from the routes, as those do not own the port.
     let excluded = routes.excluded.iter();
     let excluded = excluded.map(|claim| (claim.protocol, claim.service_port, &*claim.service));
     let excluded: HashSet<_> = excluded.collect();
@@ -211,7 +213,7 @@ impl Zone {
             let created = services.map(|service| service.created);
             created.min().unwrap_or(Timestamp::EPOCH)
         };
-        // A service keeps its label while none of its instances is healthy, as it keeps its
+        // A service without healthy instances keeps its DNS label, just as it keeps its
         // ServicePorts.
         let unhealthy = existing().filter(|service| !service.is_alive() && has_dns_ports(service));
         let unhealthy = unhealthy.map(|service| service.name.as_str());
@@ -350,7 +352,7 @@ fn parse_port_label(label: &[u8]) -> Option<u16> {
 
 /// SOA record: names the origin of the zone, and the TTL of negative answers.
 fn build_soa_record(ttl: u32, changed: Timestamp) -> EncodedRecord {
-    // The serial number only has to grow.
+    // An SOA serial number only has to increase, so use the time of the last change in seconds.
     let seconds = changed.since(Timestamp::EPOCH).as_secs();
     let serial = u32::try_from(seconds & u64::from(u32::MAX)).unwrap_or_default();
     let (server, mail) = (parse_name("ns.sidecar."), parse_name("hostmaster.sidecar."));

@@ -1,5 +1,5 @@
-//! The values of `SIDECAR_PROXY`. A new data plane is a folder of this crate and a variant of
-//! [`DataPlaneKind`].
+//! The data planes that `SIDECAR_PROXY` can select, and how each is started. To add a data plane,
+//! add a module to this crate and a variant to [`DataPlaneKind`].
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 

@@ -50,15 +50,16 @@ const SOCKET_ID_OFFSET: usize = 4;
 const INODE_OFFSET: usize = 68;
 /// Attribute with the ID of a socket's cgroup. Available since Linux 5.8.
 const INET_DIAG_CGROUP_ID: u16 = 21;
-/// Size of the buffer for the description of one socket, which has about 150 bytes.
+/// Size of the buffer for the kernel's response about one socket, which takes about 150 bytes.
 const DESCRIPTION_BYTES_MAX: usize = 1024;
-/// Maximum number of sockets with one address: one for each thread group of HAProxy.
+/// Maximum number of listeners to close at one address. There can be several, because HAProxy opens
+/// one per thread group.
 const LISTENERS_MAX: usize = 64;
 
 /// Process name of the Docker daemon, which listens on published ports only to reserve them.
 const DOCKERD_PROCESS_NAME: &str = "dockerd";
 
-/// Returns those of the host's `addresses` where no process is seen to accept connections.
+/// Returns the subset of the local `addresses` at which no visible process accepts connections.
 ///
 /// # Errors
 /// When the sock_diag query fails.
@@ -81,7 +82,8 @@ pub fn addresses_without_acceptor(
     Ok(addresses)
 }
 
-/// Returns those of the sockets that belong to a process other than [`DOCKERD_PROCESS_NAME`].
+/// Returns the subset of the `wanted` socket inodes that are open in a process other than
+/// [`DOCKERD_PROCESS_NAME`].
 fn inodes_with_acceptor(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
     let mut owned = BTreeSet::new();
     for process in process_ids().filter(|process| process_name(*process) != DOCKERD_PROCESS_NAME) {
@@ -119,7 +121,8 @@ pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
     let canonical =
         |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
     let (from, to) = (canonical(from), canonical(to));
-    // For UDP the kernel expects the addresses of a packet that the socket would receive.
+    // For UDP, swap source and destination: the kernel looks the socket up by the addresses of a
+    // packet that the socket would receive.
     let (number, (family, identity)) = match protocol {
         Protocol::Tcp => (TCP_LISTEN.0, encode_socket_id(from, to)),
         Protocol::Udp => (UDP_UNCONNECTED.0, encode_socket_id(to, from)),
@@ -198,7 +201,8 @@ pub(crate) fn has_inbound_connection(from: u16, to: u16) -> bool {
     listed.is_ok() && is_seen
 }
 
-/// Passes the `inet_diag_msg` of each selected socket to `take`. `attributes` request further data.
+/// Calls `take` with the `inet_diag_msg` of each socket that matches `selection`. `attributes` are
+/// encoded netlink attributes that ask the kernel for additional data.
 pub fn list_sockets(
     selection: SocketSelection,
     attributes: &[u8],
@@ -212,15 +216,16 @@ pub fn list_sockets(
     Ok(())
 }
 
-/// Passes the `inet_diag_msg` of one connection to `take`, in any state.
+/// Queries the kernel about the connection `stream`, whatever its TCP state, and calls `take` with
+/// the resulting `inet_diag_msg`.
 pub fn query_connection(
     selection: SocketSelection,
     stream: &TcpStream,
     take: impl FnMut(&[u8]),
 ) -> io::Result<()> {
     let (family, mut identity) = encode_socket_id(stream.local_addr()?, stream.peer_addr()?);
-    // The kernel finds a socket that is bound to an interface only by that interface. The option is
-    // the same for IPv6.
+    // If the socket is bound to an interface, the kernel finds it only if the request names that
+    // interface. Despite its name, `device_index_v4` also works for IPv6 sockets.
     if let Ok(Some(interface)) = SockRef::from(stream).device_index_v4() {
         identity[INTERFACE_OFFSET..COOKIE_OFFSET].copy_from_slice(&interface.get().to_ne_bytes());
     }
@@ -278,7 +283,8 @@ fn read_address_and_inode(message: &[u8]) -> Option<(SocketAddr, u64)> {
     ))
 }
 
-/// Reads a port and an IP address at these offsets in the identity of an `inet_diag_msg`.
+/// Reads a socket address from the `inet_diag_sockid` in an `inet_diag_msg`. `port` and `ip` are
+/// byte offsets within the `inet_diag_sockid`.
 fn read_address_at(message: &[u8], port: usize, ip: usize) -> Option<SocketAddr> {
     let (family, identity) = read_socket_id(message)?;
     let ip = read_ip(&identity[ip..ip + if family == AF_INET { 4 } else { 16 }])?;

@@ -24,10 +24,11 @@ use super::unix_socket::{receive_descriptors, send_descriptors};
 
 /// Protocol version.
 pub const PROTOCOL_VERSION: u32 = 1;
-/// Name of the proxy's socket in the directory that stand-ins mount. The directory outlasts the
-/// sockets.
+/// File name of the proxy's socket. Stand-ins mount its directory rather than the socket itself,
+/// because each new proxy replaces the socket.
 pub const SOCKET_NAME: &str = "proxy.sock";
-/// Maximum number of ports of a stand-in, including those of earlier instances.
+/// Maximum number of ports that a stand-in opens, including ports that only earlier instances of
+/// its service used.
 pub const PORTS_MAX: usize = 256;
 /// Reason in [`Message::Refused`] for a port that `sidecar connect` was not asked to open. This is
 /// not an error.
@@ -38,10 +39,11 @@ const CAN_CLOSE_TOKEN: &str = "can-close";
 /// Prefix of a token that names a partner (a service that shares a host name), in a hello and on a
 /// stand-in's command line.
 pub const PARTNER_PREFIX: &str = "partner=";
-/// Maximum number of partners of a stand-in.
+/// Maximum number of partners that a stand-in lists. A partner is another service that shares a
+/// host name with the stand-in's service.
 pub const PARTNERS_MAX: usize = 8;
-/// Maximum length of a message: a hello with the longest name and all ports. Partners come last,
-/// and may be cut off.
+/// Maximum length of a message, in bytes. It fits a hello with the longest service name and all
+/// ports. The list of partner services comes last in a hello, and may be cut off.
 const MESSAGE_BYTES_MAX: usize = 4096;
 /// Listen backlog. It is large because all stand-ins of a host connect at once when a proxy starts.
 const LISTEN_BACKLOG: i32 = 1024;
@@ -60,9 +62,9 @@ pub enum Message {
         /// Other services that share a host name with this one.
         partners: Vec<String>,
     },
-    /// Request of the proxy for the socket of a port.
+    /// Asks the stand-in to send the proxy its socket for this port.
     Open((Protocol, u16)),
-    /// Request of the proxy to close a port, without a reply.
+    /// Asks the stand-in to close this port. There is no reply.
     Close((Protocol, u16)),
     /// Successful reply to [`Self::Open`]. The socket's file descriptor is attached.
     Socket,
@@ -114,7 +116,8 @@ pub fn drop_syns(listener: BorrowedFd<'_>) -> io::Result<()> {
     ])
 }
 
-/// Undoes [`drop_syns`], without any capability.
+/// Removes the filter that [`drop_syns`] attached, so that the listener accepts connections again.
+/// Needs no capability.
 pub fn accept_syns(listener: BorrowedFd<'_>) {
     // Fails only for a socket without a filter.
     let _ = SockRef::from(&listener).detach_filter();

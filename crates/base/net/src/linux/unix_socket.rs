@@ -14,7 +14,8 @@ use rustix::net::{
 /// File descriptors per message; Linux accepts 253 (`SCM_MAX_FD`).
 pub const DESCRIPTORS_MAX: usize = 128;
 
-/// Sends one byte, or one packet, with at most [`DESCRIPTORS_MAX`] descriptors.
+/// Sends `bytes` (a single byte, or one packet) over a Unix socket, with up to [`DESCRIPTORS_MAX`]
+/// file descriptors attached.
 pub fn send_descriptors(
     to: BorrowedFd<'_>,
     bytes: &[u8],

@@ -7,8 +7,9 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-/// Sorts by reachability. `source` is the address from which packets to a destination leave. Equal
-/// addresses keep the order of the name server.
+/// Sorts addresses so that the most reachable comes first. `source` returns the local address that
+/// this host would use to reach a destination, or `None` if it has no route. Addresses of equal
+/// rank keep the name server's order.
 pub(super) fn sort_by_reachability(
     addresses: &mut [IpAddr],
     source: impl Fn(IpAddr) -> Option<IpAddr>,
@@ -30,7 +31,8 @@ pub(super) fn sort_by_reachability(
     });
 }
 
-/// Label and precedence: the default table of RFC 6724, section 2.1.
+/// Returns an address's label and precedence from the default policy table of RFC 6724, section
+/// 2.1.
 fn label_and_precedence(address: IpAddr) -> (u8, u8) {
     let IpAddr::V6(v6) = address else {
         return (4, 35);

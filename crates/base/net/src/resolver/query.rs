@@ -1,4 +1,4 @@
-//! Queries to name servers, one after the other.
+//! Sends a DNS query to the configured name servers, trying one after the other.
 
 use std::{
     io,
@@ -33,7 +33,7 @@ pub(super) struct QueryAnswer {
     pub(super) records: Vec<RData>,
     /// Time for which the records may be used.
     pub(super) ttl: Duration,
-    /// Whether the query for the other address family has failed.
+    /// Whether `records` may lack addresses, because one of the A and AAAA queries failed.
     pub(super) is_partial: bool,
 }
 
@@ -48,7 +48,8 @@ pub(super) struct QueryError {
     pub(super) local_error: Option<io::Error>,
 }
 
-/// Queries the servers in order for the records of one type. The first answer decides.
+/// Queries the name servers in order for the records of one type, and returns the first answer,
+/// even if it says that the name does not exist.
 pub(super) async fn query(
     settings: &ResolvConf,
     name: &Name,
@@ -115,7 +116,8 @@ pub(super) async fn query(
     })
 }
 
-/// The records of one type that belong to the name, or to the name that it is an alias of.
+/// Extracts the records of type `kind` for `name` from a response, following aliases (CNAME
+/// records).
 fn extract_answer(response: Message, name: &Name, kind: RecordType) -> QueryAnswer {
     let mut owner = name.clone();
     let mut records = Vec::new();

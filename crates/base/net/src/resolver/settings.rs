@@ -67,7 +67,8 @@ impl ResolvConf {
         }
     }
 
-    /// The absolute names that `name` may stand for, in the order of their queries.
+    /// Returns the fully qualified names to try for `name`, according to the search list, in the
+    /// order in which to query them.
     pub(super) fn candidate_names(&self, name: &str) -> Result<Vec<Name>, String> {
         let mut given =
             Name::from_ascii(name).map_err(|error| format!("not a host name: {error}"))?;

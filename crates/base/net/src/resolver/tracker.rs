@@ -157,7 +157,7 @@ impl NameTracker {
         }
     }
 
-    /// The names that have an address.
+    /// Returns each tracked name that has an address, with its selected address.
     pub fn addresses(&self) -> impl Iterator<Item = (String, IpAddr)> {
         let names = self.names.iter();
         names.filter_map(|(name, tracked)| Some((name.clone(), tracked.address?)))
@@ -207,7 +207,8 @@ fn family_query_failed(addresses: &ResolvedAddresses, address: IpAddr) -> bool {
             .all(|other| other.is_ipv4() != address.is_ipv4())
 }
 
-/// Selects one of the `listed` addresses, which are sorted by reachability.
+/// Selects the address to use from `listed`, which is sorted by reachability. Prefers the IP family
+/// of `family`, and within a family keeps the `current` address.
 fn select_address(
     listed: &[IpAddr],
     current: Option<IpAddr>,

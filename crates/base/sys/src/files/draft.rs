@@ -66,7 +66,7 @@ impl DraftFile {
         self.sync()
     }
 
-    /// Writes a stream, without waiting for the disk.
+    /// Copies all of `source` into the file, without syncing it to disk.
     pub fn copy_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
         io::copy(source, &mut self.file).map(drop)
     }

@@ -47,8 +47,8 @@ impl FileWatcher {
         self
     }
 
-    /// Waits until the files may have changed since the last call. Returns whether a reload was the
-    /// cause.
+    /// Waits until the files may have changed since the last call. Returns `true` if the cause was
+    /// the reload trigger (see [`Self::with_reload_trigger`]).
     ///
     /// Cancel safe. A change while the caller reads the files is noticed by the next call.
     pub async fn changed(&mut self) -> bool {

@@ -69,7 +69,7 @@ pub fn exists(path: &Path) -> Result<bool, DirectoryError> {
 }
 
 /// Returns whether `path` is writable, and its nearest existing parent belongs to this process's
-/// user or to root. The owner matters because it can replace the parent's contents.
+/// user or to root. Any other owner of the parent could replace the directory.
 pub fn has_usable_parent(path: &Path) -> bool {
     let mut parents = path.ancestors().skip(1);
     let parent = parents.find_map(|parent| fs::metadata(parent).ok());

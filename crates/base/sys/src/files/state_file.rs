@@ -57,7 +57,7 @@ pub struct StateFile {
     pub bytes_max: u64,
     /// How an outdated or corrupt copy of the file is treated.
     pub kind: RetentionPolicy,
-    /// Text for messages: what is lost if the agent starts without the file.
+    /// Describes what is lost if the agent starts without the file. Used in warnings.
     pub loss_effect: &'static str,
 }
 
@@ -68,8 +68,8 @@ pub enum RetentionPolicy {
     Plain,
     /// An outdated copy is worse than none, so it is deleted if it cannot be replaced.
     MustBeFresh,
-    /// Only its owner can read the file. It may be the only copy of a secret, so a damaged one is
-    /// renamed.
+    /// The file holds a secret, so only its owner can read it. A damaged file is renamed instead of
+    /// overwritten, because it may be the only copy of the secret.
     Secret,
 }
 
@@ -141,7 +141,8 @@ impl StateFile {
             sync_directory_of(&path)
         };
         match replace() {
-            // On a full disk, the space of the old file may be enough for the new one.
+            // The disk may be full. Delete the outdated file and try again, as the freed space may
+            // be enough for the new one.
             Err(_)
                 if self.kind == RetentionPolicy::MustBeFresh
                     && backup.is_none()
@@ -270,7 +271,8 @@ impl StateDirectory {
     ) -> Option<T> {
         let shared = self.0.as_ref()?;
         let error = match file.read(&shared.path, parse) {
-            // The previous agent probably could not write either, so its file is out of date.
+            // The directory is not writable, so the previous agent probably could not update the
+            // file either. Treat it as out of date.
             Ok(_) if !shared.was_writable && file.kind == RetentionPolicy::MustBeFresh => {
                 return None;
             }
@@ -310,7 +312,8 @@ impl StateDirectory {
         }
     }
 
-    /// Whether all pending files are saved, and the disk has space for another. Blocks.
+    /// Tries to write all pending files. Returns whether that succeeded and the disk has space for
+    /// another file. Blocks.
     pub fn can_save(&self) -> bool {
         let Some(shared) = &self.0 else { return false };
         let mut pending = lock(&shared.pending);
@@ -353,7 +356,8 @@ impl StateDirectory {
 }
 
 impl StateDirectoryInner {
-    /// Renames a file written in a newer format, and reports that until the agent exits.
+    /// Renames a file that a newer agent wrote in a format that this one cannot read. Reports that
+    /// as a problem until the agent exits.
     fn set_aside_newer_file(&self, file: StateFile, later: &NewerFormatError) {
         let path = self.path.join(file.name);
         let beside = |suffix: &str| self.path.join(format!("{}.{suffix}", file.name));
@@ -416,7 +420,8 @@ impl StateDirectoryInner {
     }
 }
 
-/// Writes a file with this content, and removes it.
+/// Tests whether the directory is writable, by writing `content` to a temporary file and removing
+/// it.
 fn test_write(directory: &Path, content: &[u8]) -> io::Result<()> {
     let probe = directory.join(WRITE_TEST_FILE_NAME);
     let written = fs::write(&probe, content);

@@ -19,8 +19,8 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
     read_with(decode, path, bytes_max)
 }
 
-/// Reads a PEM file with certificates or keys. Tools write names above the PEM blocks, in any
-/// encoding.
+/// Reads a PEM file with certificates or keys. It need not be valid UTF-8, because tools write
+/// names in any encoding above the PEM blocks.
 ///
 /// # Errors
 /// As [`read`], except that invalid UTF-8 is tolerated.

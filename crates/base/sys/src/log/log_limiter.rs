@@ -25,7 +25,7 @@ impl LogLimiter {
         }
     }
 
-    /// Whether `key` may be logged now.
+    /// Returns whether a message with this `key` may be logged now, and if so records it as logged.
     pub fn allows(&mut self, key: &str, now: Instant) -> bool {
         if self
             .last

@@ -1,5 +1,5 @@
-//! Information and settings of this process. This file has the file descriptor limit and the
-//! parent-death signal.
+//! Resource usage and settings of the current process. This module itself handles the file
+//! descriptor limit and the parent-death signal.
 
 pub mod cgroups;
 pub mod container;

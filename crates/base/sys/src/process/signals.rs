@@ -30,7 +30,8 @@ pub struct Signals {
     restart: Signal,
     reload: Signal,
     withdraw: Signal,
-    /// Cancelled when this host is about to shut down (SIGUSR2).
+    /// Cancelled on SIGUSR2, which announces that this host is about to shut down. The agent then
+    /// takes the host's instances out of rotation.
     pub withdrawal: CancellationToken,
     /// Number of requests to reread files (SIGHUP).
     pub reloads_tx: watch::Sender<u64>,
@@ -54,8 +55,8 @@ impl Signals {
         })
     }
 
-    /// Waits for the next signal to stop. Each SIGHUP before it increments `reloads_tx`, which
-    /// makes the agent reread its files. SIGUSR2 cancels `withdrawal`.
+    /// Waits for a signal that stops the agent. Meanwhile, each SIGHUP increments `reloads_tx`,
+    /// which makes the agent reread its files, and SIGUSR2 cancels `withdrawal`.
     pub async fn wait_for_stop(&mut self) -> StopMode {
         loop {
             let (name, stop) = tokio::select! {

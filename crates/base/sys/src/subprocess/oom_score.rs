@@ -6,10 +6,11 @@ use std::fs;
 /// Maximum number of processes to visit. A child that has just started has few descendants.
 const DESCENDANTS_MAX: usize = 64;
 
-/// Removes the OOM protection from a child that has just started, and from its descendants.
+/// Resets the OOM score adjustment of a child that has just started, and of its descendants, so
+/// that they lose the agent's protection from the OOM killer.
 ///
-/// Doing so before `exec` would need unsafe code. Each process is changed before its children are
-/// listed, so a later child inherits the change.
+/// Resetting it between `fork` and `exec` would need unsafe code. Each process is reset before its
+/// children are listed, so a child that is forked later inherits the new value.
 pub(super) fn remove_oom_protection(child: u32) {
     let own = fs::read_to_string("/proc/self/oom_score_adj");
     if !own.is_ok_and(|score| score.starts_with('-')) {

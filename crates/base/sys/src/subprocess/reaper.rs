@@ -22,8 +22,8 @@ const WATCHED_GROUPS_MAX: usize = 1024;
 pub struct ProcessReaper(Arc<Mutex<Vec<Pid>>>);
 
 impl ProcessReaper {
-    /// Watches a process group whose members this process may inherit. No other code may wait for
-    /// them.
+    /// Watches a process group whose members this process may inherit as orphans, and reaps them
+    /// when they exit. No other code may call `wait` on these processes.
     pub fn watch(&self, group: Pid) {
         if reap_group(group) {
             return;

@@ -26,7 +26,8 @@ pub enum SplitError {
     TrailingBackslash,
 }
 
-/// Splits `line`; without any word the list is empty, and `''` is an empty word.
+/// Splits a command line into arguments. A blank line yields no arguments, and `''` yields an empty
+/// argument.
 pub fn split(line: &str) -> Result<Vec<String>, SplitError> {
     Ok(parse_words(line)?
         .into_iter()
@@ -41,7 +42,7 @@ pub fn find_shell_syntax(line: &str) -> Option<String> {
     syntax.map(|word| word.text)
 }
 
-/// The shell command line that yields these words.
+/// Joins arguments into a shell command line, quoting them where necessary.
 pub fn join(words: &[String]) -> String {
     let words: Vec<String> = words.iter().map(|word| quote(word)).collect();
     words.join(" ")
@@ -116,8 +117,8 @@ fn parse_words(line: &str) -> Result<Vec<ShellWord>, SplitError> {
     Ok(words)
 }
 
-/// The text up to the closing quote. In double quotes a backslash quotes only the characters that
-/// are special to a shell there.
+/// Reads quoted text up to the closing quote. Inside double quotes, a backslash escapes only the
+/// characters that a shell treats specially there.
 fn read_quoted(
     quote: char,
     position: usize,

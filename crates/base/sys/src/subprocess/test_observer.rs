@@ -9,11 +9,11 @@ use std::{
 
 use rustix::process::{Pid, test_kill_process};
 
-/// Observer of a process that a check has started.
+/// Test helper that observes a process spawned by the code under test.
 ///
-/// The process holds a FIFO open and writes its id to it. The id proves that the process was
-/// started; end of file proves that it and all processes that share the FIFO are dead. Neither
-/// needs a delay.
+/// The process holds a FIFO open and writes its PID to it. Reading the PID proves that the process
+/// has started. End of file proves that all processes that held the FIFO are dead. Tests therefore
+/// need no sleeps.
 #[derive(Debug)]
 pub struct ProcessObserver {
     pub directory: tempfile::TempDir,
@@ -32,7 +32,8 @@ impl ProcessObserver {
         Self { directory }
     }
 
-    /// A command line with a grandchild that holds the FIFO and runs for an hour.
+    /// Returns the command for the test to run. It spawns a grandchild process that holds the FIFO
+    /// open and sleeps for an hour.
     pub fn command_line(&self) -> String {
         let fifo = Path::new(self.directory.path()).join("fifo");
         format!(
@@ -41,7 +42,8 @@ impl ProcessObserver {
         )
     }
 
-    /// Waits until the grandchild runs.
+    /// Waits until the process spawned by [`Self::command_line`] has written its PID. Returns that
+    /// PID, the open FIFO and this observer.
     pub async fn wait_for_start(self) -> (Pid, io::BufReader<std::fs::File>, Self) {
         tokio::task::spawn_blocking(move || {
             let fifo = std::fs::File::open(self.directory.path().join("fifo")).unwrap();

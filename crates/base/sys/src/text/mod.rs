@@ -20,15 +20,15 @@ pub fn format_list(items: impl IntoIterator<Item: Display>) -> String {
     format_list_up_to(items, 8)
 }
 
-/// Like [`format_list`], with another limit.
+/// Like [`format_list`], but lists up to `named_max` items.
 pub fn format_list_up_to(items: impl IntoIterator<Item: Display>, named_max: usize) -> String {
     let (named, others) = split_off_excess(items, named_max);
     let parts = [named.join(", ")].into_iter().chain(others);
     Vec::from_iter(parts).join(" ")
 }
 
-/// Like [`format_list_up_to`], but returns a list whose last item is "and N more". For items that
-/// are sentences.
+/// Returns the first `named_max` items, followed by an item "and N more" if there are others.
+/// Unlike [`format_list_up_to`], it does not join them, which suits items that are whole sentences.
 pub fn truncate_list(items: impl IntoIterator<Item: Display>, named_max: usize) -> Vec<String> {
     let (mut named, others) = split_off_excess(items, named_max);
     named.extend(others);

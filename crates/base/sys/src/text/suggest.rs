@@ -12,10 +12,12 @@ pub const WORD_CHARS_MAX: usize = 40;
 const EDIT_DISTANCE_MAX: usize = 2;
 /// Maximum number of suggestions for an unknown name.
 const SUGGESTIONS_MAX: usize = 3;
-/// Minimum length of a word for which a name that contains it counts as similar.
+/// A known name that contains the unknown word counts as similar only if the word has at least this
+/// many characters.
 const SUBSTRING_MATCH_CHARS_MIN: usize = 3;
 
-/// Correct words, prepared for comparison with many misspelled ones.
+/// A set of known words, normalised once so that many possibly misspelled words can be compared
+/// with them.
 #[derive(Debug)]
 pub struct Vocabulary<'a>(Vec<(String, &'a str)>);
 
@@ -51,8 +53,9 @@ pub fn nearest_name<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
     names.min_by_key(|name| distance(&word, &normalize(name)))
 }
 
-/// Returns known names similar to an unknown one: up to a third of the letters may differ. Case,
-/// the order of the parts and a missing project do not matter.
+/// Returns the known names that are similar to the unknown `word`: up to a third of the letters may
+/// differ. A name also matches if it differs only in case, in the order of its parts (`db-orders`
+/// for `orders-db`), or by a prefix such as `project/`.
 pub fn similar_names<'a>(word: &str, names: &[&'a str]) -> Vec<&'a str> {
     let wanted = word.to_lowercase();
     let mut close: Vec<(usize, &str)> = names
@@ -102,8 +105,8 @@ pub fn normalize(word: &str) -> String {
 /// at most two.
 pub fn is_typo(written: &str, right: &str) -> bool {
     let allowed = EDIT_DISTANCE_MAX.min(right.chars().count() / 5);
-    // The cheap test comes first: an agent compares its whole environment with all variables when
-    // it starts.
+    // Check the cheap lower bound first. Speed matters, because at startup the agent compares every
+    // environment variable with all the names that it knows.
     distance_lower_bound(written, right) <= allowed && distance(written, right) <= allowed
 }
 

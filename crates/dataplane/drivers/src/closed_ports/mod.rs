@@ -40,8 +40,8 @@ use sys::lock;
 /// times the last scan's duration, so scans take at most 2% of the time.
 const SCAN_DELAY_MIN: Duration = Duration::from_millis(10);
 const SCAN_DELAY_FACTOR: u32 = 50;
-/// Maximum number of per-client counters kept until the counts are next read. Connections of
-/// further clients are attributed to this host.
+/// Maximum number of per-client counters kept between two reads of the counts. Beyond it,
+/// connections from further clients are counted as if they came from this host.
 const CLIENT_ENTRIES_MAX: usize = 4096;
 /// SYNs from one address within this time are attributed to the same container.
 const SAME_CLIENT_WINDOW: Duration = Duration::from_millis(100);
@@ -130,8 +130,9 @@ pub async fn run(mut planes: PlaneRunner, bind: IpAddr) {
     }
 }
 
-/// Returns whether a data plane serves the port by now, or still responds there with 503. In that
-/// case the data plane counts the call itself.
+/// Returns whether the port has got a route since the last scan, or the built-in proxy still
+/// listens there to respond with 503. In both cases a data plane counts the call, so this module
+/// must not.
 fn is_served(planes: &PlaneRunner, port: u16) -> bool {
     let has_route = planes.views_rx.borrow().routes.by_port.contains_key(&port);
     let builtin = planes.reports.builtin_status().unwrap_or_default();
@@ -139,7 +140,7 @@ fn is_served(planes: &PlaneRunner, port: u16) -> bool {
     has_route || status.is_some_and(|status| status.listen == ListenState::Listening)
 }
 
-/// Returns the ServicePorts that have records, but no route.
+/// Returns the ServicePorts that appear in the catalog's service records but have no route.
 fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
     let mut owners = BTreeMap::<PortKey, &Service>::new();
     for record in view.catalog.services().filter(|_| view.is_routing) {
@@ -157,7 +158,9 @@ fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
             }
         }
     }
-    // Watch only a dedicated bind address: at any other, a local process may have taken the port.
+    // Watch ports only if the bind address is dedicated to sidecar. On a shared address, a local
+    // process may be listening on the port, so a SYN would not prove that the connection was
+    // refused.
     let is_dedicated =
         !bind.is_unspecified() && !bind.is_loopback() && view.routes.host != Some(bind);
     let (mut ports, mut observed) = (BTreeMap::new(), 0);
@@ -244,7 +247,8 @@ impl RefusedConnectionCounts {
 }
 
 impl Counters for RefusedConnectionCounter {
-    /// Returns an entry for each service with a closed port, even if it had no calls.
+    /// Returns the refused connections since the last call. Every service with a closed port gets
+    /// an entry, even if it had no calls.
     fn take_calls<'a>(
         &'a self,
         _: CounterReadContext<'a>,

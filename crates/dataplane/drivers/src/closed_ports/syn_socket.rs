@@ -11,8 +11,8 @@ use tokio::net::UdpSocket;
 /// Maximum number of watched ports. The BPF socket filter needs two instructions per port, and
 /// older kernels limit a filter to 20 KiB.
 pub(super) const PORTS_MAX: usize = 256;
-/// Bytes of a packet that are received: the longest IPv4 header, and the fixed part of the TCP
-/// header.
+/// Number of bytes to read from each packet: enough for the longest IPv4 header and the fixed part
+/// of the TCP header.
 const HEADER_BYTES: usize = 80;
 /// Offsets in a TCP header, and two of its flags (RFC 9293, 3.1).
 const DESTINATION_PORT_OFFSET: usize = 2;
@@ -28,7 +28,8 @@ pub(super) struct SynSocket {
 }
 
 impl SynSocket {
-    /// Opens a socket for requests to `bind`. It needs the capability `NET_RAW`.
+    /// Opens a raw socket that receives the SYNs sent to `ports` at the address `bind`. Requires
+    /// the capability `NET_RAW`.
     #[cfg(target_os = "linux")]
     pub(super) fn open(bind: IpAddr, ports: &[u16]) -> io::Result<Self> {
         use socket2::{Domain, Protocol, Socket, Type};
@@ -58,7 +59,7 @@ impl SynSocket {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Returns the client and the port of the next request. Cancel safe.
+    /// Waits for the next SYN, and returns its source address and destination port. Cancel safe.
     pub(super) async fn next_syn(&self) -> io::Result<(IpAddr, u16)> {
         let mut packet = [0; HEADER_BYTES];
         loop {
@@ -88,7 +89,8 @@ fn requested_port(packet: &[u8], client: IpAddr) -> Option<u16> {
 fn build_syn_filter(bind: IpAddr, ports: &[u16]) -> Vec<socket2::SockFilter> {
     use socket2::SockFilter;
 
-    // Operation codes from linux/bpf_common.h. Loads are relative to the register X.
+    // Classic BPF opcodes from linux/bpf_common.h. Packet loads use offsets relative to the index
+    // register X.
     const OP_LOAD_X_CONSTANT: u16 = 0x01;
     const OP_LOAD_X_IPV4_HEADER_LENGTH: u16 = 0xb1;
     const OP_LOAD_BYTE: u16 = 0x50;

@@ -1,12 +1,12 @@
-//! Calls that Envoy has counted, by service, from the statistics of its clusters (`/stats` of its
-//! administration interface).
+//! Derives per-service call counts from Envoy's cluster statistics (`/stats` of its admin
+//! interface).
 //!
 //! An Envoy cluster's counters include the responses that Envoy generates itself. They include no
 //! retries, as the agent configures none. Envoy measures the time to the end of a response in whole
 //! milliseconds, and updates its histograms every 5 s.
 //!
-//! Only the counters of endpoints (`/clusters`) have gRPC statuses and requests without a response:
-//! see [`super::outcomes`].
+//! gRPC statuses and requests without a response appear only in the per-endpoint counters
+//! (`/clusters`): see [`super::outcomes`].
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -34,7 +34,8 @@ pub(super) struct Stats {
     stats: Vec<Stat>,
 }
 
-/// A counter, a gauge, or all histograms.
+/// One entry of Envoy's `/stats` response: a counter, a gauge, or the single entry that holds all
+/// histograms.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Stat {
@@ -168,8 +169,9 @@ impl Stats {
     }
 }
 
-/// Caps `cx_protocol_error` at the number of 2xx responses, so that it counts only bodies that may
-/// have been truncated after a successful head. Other protocol errors already count as 5xx.
+/// Caps `cx_protocol_error` at the number of 2xx responses. It should count only responses whose
+/// body may have been cut off after successful headers, because other protocol errors already count
+/// as 5xx.
 fn limit_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     let mut limited = Vec::new();
     for (key, count) in &*counters {

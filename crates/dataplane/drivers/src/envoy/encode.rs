@@ -154,7 +154,8 @@ fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetect
     Some(OutlierDetection {
         consecutive_5xx: uint32_value(wanted.consecutive_5xx),
         consecutive_gateway_failure: uint32_value(wanted.consecutive_gateway_failure),
-        // Enforce the ejection, since by default Envoy only counts gateway failures.
+        // Set the enforcement to 100%. By default Envoy counts gateway failures, but never ejects
+        // an endpoint for them.
         enforcing_consecutive_gateway_failure: uint32_value(
             wanted.consecutive_gateway_failure.and(Some(100)),
         ),
@@ -219,7 +220,8 @@ pub(super) fn load_assignment(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListenerEncoding {
     Current,
-    /// The encoding of sidecar 0.4.0 to 0.6.0, with which Envoy rejects HTTP/1.0 with status 426.
+    /// The encoding of sidecar 0.4.0 to 0.6.0. It lacks HTTP/1.0 support, so Envoy rejects such
+    /// requests with status 426.
     V0_4,
     /// The encoding of sidecar 0.3.0. Like `V0_4`, but its routes do not disable the connection
     /// manager's idle timeout for requests.
@@ -295,7 +297,8 @@ fn connection_manager(
         }),
     };
     let grpc_route = route(&grpc_cluster_of(name), grpc_header_matchers());
-    // A service may have an empty name, a virtual host may not.
+    // Envoy requires a virtual host to have a name, so use the listener's name if the service's
+    // name is empty.
     let host = if service.is_empty() { name } else { service };
     let routes = RouteConfiguration {
         virtual_hosts: vec![VirtualHost {

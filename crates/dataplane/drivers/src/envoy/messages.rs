@@ -19,7 +19,7 @@ use envoy_types::pb::{
 };
 use prost::Message;
 
-// envoy.config.cluster.v3
+// Messages from the protobuf package `envoy.config.cluster.v3`.
 
 #[derive(Message)]
 pub(super) struct Cluster {
@@ -97,7 +97,7 @@ pub(super) struct OutlierDetection {
     pub(super) enforcing_consecutive_gateway_failure: Option<UInt32Value>,
 }
 
-// envoy.config.core.v3
+// Messages from the protobuf package `envoy.config.core.v3`.
 
 #[derive(Message)]
 pub(super) struct ConfigSource {
@@ -120,7 +120,7 @@ pub(super) struct CommonHttpOptions {
     pub(super) max_requests_per_connection: Option<UInt32Value>,
 }
 
-// envoy.extensions.upstreams.http.v3
+// Messages from the protobuf package `envoy.extensions.upstreams.http.v3`.
 
 #[derive(Message)]
 pub(super) struct HttpProtocolOptions {
@@ -138,7 +138,7 @@ pub(super) struct ExplicitHttpConfig {
     pub(super) http2_protocol_options: Option<Empty>,
 }
 
-// envoy.config.endpoint.v3
+// Messages from the protobuf package `envoy.config.endpoint.v3`.
 
 #[derive(Message)]
 pub(super) struct ClusterLoadAssignment {
@@ -172,7 +172,7 @@ pub(super) struct Endpoint {
     pub(super) address: Option<Address>,
 }
 
-// envoy.config.listener.v3
+// Messages from the protobuf package `envoy.config.listener.v3`.
 
 #[derive(Message)]
 pub(super) struct Listener {
@@ -199,7 +199,7 @@ pub(super) struct Filter {
     pub(super) typed_config: Option<Any>,
 }
 
-// envoy.extensions.filters.network
+// Messages from the protobuf packages below `envoy.extensions.filters.network`.
 
 #[derive(Message)]
 pub(super) struct TcpProxy {
@@ -241,7 +241,7 @@ pub(super) struct UpgradeConfig {
     pub(super) upgrade_type: String,
 }
 
-// envoy.config.route.v3
+// Messages from the protobuf package `envoy.config.route.v3`.
 
 #[derive(Message)]
 pub(super) struct RouteConfiguration {

@@ -50,7 +50,7 @@ use proxy::plane::{NextCheck, Plane, PlaneDetail, Report};
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Interval between lookups of a host name.
 const DNS_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum time that new endpoints wait for the first lookup of their host.
+/// Maximum time that new endpoints are held back for the first DNS lookup of their host's name.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Settings of the xDS server.
@@ -67,7 +67,7 @@ pub struct Settings {
     pub hostnames: Option<Resolver>,
     /// Path of the file with per-service Envoy settings (`SIDECAR_ENVOY_SETTINGS_FILE`).
     pub settings_file: Option<PathBuf>,
-    /// Whether Envoy is this host's main data plane, so that one must connect.
+    /// Whether Envoy is this host's main data plane. If so, it is a problem when no Envoy connects.
     pub is_main_plane: bool,
 }
 
@@ -123,8 +123,8 @@ impl EnvoyPlane {
         })
     }
 
-    /// Returns a problem if no Envoy has connected in time. If Envoy only runs alongside another
-    /// data plane, none is expected, and only a failure to listen is reported, as a warning.
+    /// Returns a problem if no Envoy has connected in time. If Envoy is not the main data plane, no
+    /// Envoy has to connect. Only a failure to open the xDS port is reported then, as a warning.
     fn connection_problem(&self) -> Option<Problem> {
         if !self.is_main_plane {
             return self.server.problem.clone().map(Problem::into_warning);
@@ -209,7 +209,7 @@ impl Plane for EnvoyPlane {
         None
     }
 
-    /// Ends the streams. Each Envoy keeps its resources.
+    /// Closes all xDS streams. Each Envoy keeps serving with the resources that it has.
     async fn shut_down(self, _leaving: bool) {
         drop(self.server);
     }

@@ -1,4 +1,4 @@
-//! Names of resources, and the services and ports that they stand for. Pure.
+//! Builds the names of xDS resources, and maps them back to services and ports. No I/O.
 
 use std::sync::Arc;
 

@@ -42,7 +42,8 @@ pub(super) struct CallOutcomes {
     pub(super) instances: Vec<InstanceCallCounts>,
 }
 
-/// Errors at one port that the cluster statistics do not include.
+/// Failed calls to one ServicePort that only Envoy's per-endpoint counters show, not its cluster
+/// statistics.
 #[derive(Debug, Default)]
 pub(super) struct PortOutcome {
     pub(super) abandoned: u64,

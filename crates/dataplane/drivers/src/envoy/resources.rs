@@ -115,7 +115,8 @@ impl Resource {
         }
     }
 
-    /// Adds the encoding of an earlier release.
+    /// Stores how an earlier sidecar release encoded this resource, if that differs from the
+    /// current encoding.
     pub(super) fn with_legacy_encoding(mut self, form: ListenerEncoding, encoded: Vec<u8>) -> Self {
         if encoded != self.encoded {
             self.legacy
@@ -266,7 +267,8 @@ impl ResourceBuilder {
         }
     }
 
-    /// Encodes all resources, and from now on each change. A further call has no effect.
+    /// Encodes all resources now, and makes later updates encode their changes too. Until this
+    /// call, resources are only counted. Calling it again has no effect.
     pub fn start_encoding(&mut self) {
         if self.resources.is_none() {
             self.resources = Some(Resources::default());
@@ -274,7 +276,7 @@ impl ResourceBuilder {
         }
     }
 
-    /// Returns the current resources, if they are encoded.
+    /// Returns the current resources; `None` until [`Self::start_encoding`] has been called.
     pub fn resources(&self) -> Option<&Resources> {
         self.resources.as_ref()
     }
@@ -307,7 +309,7 @@ impl ResourceBuilder {
         self.rebuild(self.all_keys())
     }
 
-    /// Applies new addresses of hosts. Returns whether resources have changed.
+    /// Sets the resolved IP address of each host name. Returns whether any resource has changed.
     pub fn set_hosts(&mut self, hosts: Arc<HashMap<String, IpAddr>>) -> bool {
         let differs = |endpoint: &Endpoint| {
             self.hosts.get(&endpoint.hostname) != hosts.get(&endpoint.hostname)
@@ -378,7 +380,8 @@ impl ResourceBuilder {
             None => self.endpoints(*port, route, self.draining.get(key)),
         };
         let has_cluster = !endpoints.is_empty() || own_route.is_some_and(|route| route.is_vacant());
-        // Even without a route, keep the clusters: connections of the removed listener use them.
+        // If the route is gone, keep an existing gRPC cluster: open connections of the removed
+        // listener still use it.
         let has_grpc = has_cluster
             && route.map_or_else(
                 || {
@@ -402,7 +405,8 @@ impl ResourceBuilder {
         (outline, endpoints)
     }
 
-    /// Encodes the resources of a service at a port. Resources that it does not have are `None`.
+    /// Encodes the xDS resources of a service at a port. A resource that should not exist is
+    /// returned as `None`, which removes it.
     fn encode(
         &self,
         (port, service): &ServiceKey,
@@ -440,8 +444,9 @@ impl ResourceBuilder {
         [cluster, assignment, grpc_cluster, grpc_assignment, listener]
     }
 
-    /// Returns the built-in proxy as the only endpoint of a port that it serves. Empty in `tcp`
-    /// mode, since an existing TCP connection never picks another endpoint.
+    /// Returns the Envoy endpoints for a port that has moved to the built-in proxy: just that
+    /// proxy. Requests on Envoy's remaining connections are forwarded there. Empty in `tcp` mode,
+    /// since an existing TCP connection never picks another endpoint.
     fn relay_endpoints(&self, port: u16, route: &Route) -> BTreeMap<SocketAddr, EndpointShare> {
         if route.mode == ProxyMode::Tcp || route.placement == PortPlacement::Unserved {
             return BTreeMap::new();
@@ -459,9 +464,9 @@ impl ResourceBuilder {
         BTreeMap::from([(SocketAddr::new(ip, port), share)])
     }
 
-    /// Returns the endpoints by address, which is their only identity in Envoy. Instances that
-    /// share an address become one endpoint with their largest weight. An endpoint that is the
-    /// listener itself is left out, as in all data planes.
+    /// Returns a port's endpoints keyed by address, because Envoy identifies endpoints only by
+    /// address. Instances that share an address become one endpoint with their largest weight. As
+    /// in all data planes, an endpoint with the listener's own address is left out.
     fn endpoints(
         &self,
         port: u16,

@@ -37,9 +37,11 @@ use super::{
 
 /// Maximum number of concurrent streams. Each Envoy has one.
 const STREAMS_MAX: usize = 256;
-/// Maximum number of streams per connection. Envoy opens one, and a new one to replace it.
+/// Maximum number of HTTP/2 streams per connection. Envoy uses one stream, and opens another only
+/// to replace it.
 const CONNECTION_STREAMS_MAX: u32 = 16;
-/// Maximum size of a request, in bytes: the names and versions of 100,000 services.
+/// Maximum size of an xDS request, in bytes. It is enough for the resource names and versions of
+/// 100,000 services.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
 /// Capacity of the response queue. At most one response per resource type is outstanding, so it
 /// never fills up.
@@ -77,7 +79,7 @@ impl XdsServer {
         }
     }
 
-    /// Opens the port unless it is open.
+    /// Binds the xDS port and starts serving, unless the server is already running.
     pub(super) async fn listen(&mut self) {
         if self.task.as_ref().is_some_and(|task| !task.is_finished()) {
             return;

@@ -1,5 +1,6 @@
-//! Envoy settings for single services, set by the operator of a host: limits, timeouts and outlier
-//! detection. They come from a file, `SIDECAR_ENVOY_SETTINGS_FILE`, and are not part of any record.
+//! Per-service Envoy settings that a host's operator chooses: limits, timeouts and outlier
+//! detection. They come from the file `SIDECAR_ENVOY_SETTINGS_FILE`, and are not part of the
+//! service records in the catalog.
 
 use std::{collections::BTreeMap, io::ErrorKind, path::PathBuf, time::Duration};
 
@@ -37,7 +38,8 @@ pub struct ServiceSettings {
     /// timeout.
     #[serde(default, deserialize_with = "duration")]
     pub request_timeout: Option<Duration>,
-    /// Idle timeout of a request or connection. Default: none, in mode tcp Envoy's 1 h.
+    /// Idle timeout of a request or connection. By default there is none, except in `tcp` mode,
+    /// where Envoy's default of 1 h applies.
     #[serde(default, deserialize_with = "duration")]
     pub idle_timeout: Option<Duration>,
     /// Maximum number of connections to all endpoints together. Default: Envoy's 1,024.
@@ -60,7 +62,8 @@ pub struct ServiceSettings {
 pub struct OutlierSettings {
     /// Consecutive 5xx responses before an ejection. Default: 5.
     pub consecutive_5xx: Option<u32>,
-    /// Consecutive 502, 503 or 504 responses before an ejection. Default: they count as 5xx only.
+    /// Number of consecutive 502, 503 or 504 responses after which an endpoint is ejected. By
+    /// default these responses only count towards `consecutive_5xx`.
     pub consecutive_gateway_failure: Option<u32>,
     /// Interval between Envoy's outlier analyses. Default: 10 s.
     #[serde(default, deserialize_with = "duration")]
@@ -142,7 +145,8 @@ impl SettingsFile {
         }
     }
 
-    /// Returns the settings of a changed, valid file. A removed file means no settings.
+    /// Rereads the file if it has changed. Returns `None` if it is unchanged or invalid, and empty
+    /// settings if it is missing.
     pub(super) async fn read_if_changed(&mut self) -> Option<SettingsByService> {
         let metadata = tokio::fs::metadata(&self.path).await;
         let stamp = metadata.ok().as_ref().map(FileFingerprint::from);

@@ -24,7 +24,7 @@ use super::{
 /// Maximum number of rejected resources in the status.
 const REJECTED_RESOURCES_MAX: usize = 1024;
 
-/// Status that all streams update.
+/// The xDS server's status, shared with the tasks of all its streams, which update it.
 #[derive(Debug, Default)]
 pub(super) struct SharedStatus {
     content: Mutex<XdsServerState>,
@@ -112,7 +112,8 @@ impl SharedStatus {
         content.status.trouble = at.err();
     }
 
-    /// Reports that routing has begun, and the number of resources of each type.
+    /// Stores the number of resources of each type in the status, and notes there that the agent
+    /// has computed its first routes.
     pub(super) fn set_resource_counts(&self, count: impl Fn(ResourceType) -> usize) {
         let status = &mut self.lock().status;
         status.routing = true;

@@ -35,7 +35,8 @@ use super::{
     resources::{Resource, ResourceType, Resources},
 };
 
-/// Suffix of the state-of-the-world version of listeners in [`ListenerEncoding::Current`].
+/// Suffix that the agent appends to the version of a state-of-the-world listener response. It tells
+/// a later agent that this Envoy has its listeners in [`ListenerEncoding::Current`].
 const CURRENT_ENCODING_SUFFIX: &str = "-2";
 /// Length of a version hash, without [`CURRENT_ENCODING_SUFFIX`].
 const HASH_DIGITS: usize = 16;
@@ -103,7 +104,7 @@ pub struct Rejection {
     pub message: String,
 }
 
-/// State of one stream.
+/// Protocol state of one xDS stream: what the client subscribes to, and what it has been sent.
 #[derive(Debug)]
 pub struct Subscription {
     protocol: Protocol,
@@ -165,7 +166,7 @@ impl Subscription {
         self.kinds.iter().flat_map(ResourceTypeState::rejections)
     }
 
-    /// Replaces the resources.
+    /// Replaces the resources to serve, and marks those that changed for sending.
     pub fn update(&mut self, resources: &Arc<Resources>) {
         let previous = self.resources.replace(resources.clone());
         let changed = previous.and_then(|previous| resources.changed_since(previous.number));
@@ -224,7 +225,8 @@ impl Subscription {
     /// returned `None`.
     pub fn deadline(&self) -> Option<Instant> {
         let kinds = self.kinds.iter();
-        // Skip deadlines that had passed at the last poll: those names now wait for an event.
+        // Skip deadlines that had already passed at the last poll. Their resources could not be
+        // sent then, so only a new event can unblock them.
         let deadlines = kinds.flat_map(ResourceTypeState::deadlines);
         deadlines.filter(|due| Some(*due) > self.polled).min()
     }
@@ -247,9 +249,10 @@ impl Subscription {
             if changes.is_empty() && !state.awaits_response {
                 return None;
             }
-            // Hold back the first response while some resources still wait for dependencies. A
-            // starting Envoy treats it as complete. In the state-of-the-world protocol, an Envoy
-            // that has resources from an earlier stream would also delete the omitted ones.
+            // Hold back the first response while some resources still wait for dependencies,
+            // because a starting Envoy takes the first response for the complete set. In the
+            // state-of-the-world protocol, an Envoy that has resources from an earlier stream would
+            // also delete the omitted ones.
             if !state.has_sent_response && state.client.is_empty() && some_wait {
                 state
                     .dirty
@@ -268,8 +271,8 @@ impl Subscription {
         }
     }
 
-    /// Marks the endpoints of resent clusters for resending, because Envoy waits for them even if
-    /// they have not changed.
+    /// Marks the endpoints of the clusters in `changes` for resending. After a cluster update,
+    /// Envoy waits for that cluster's endpoints even if they have not changed.
     fn resend_endpoints(&mut self, changes: &[ResourceChange]) {
         let [clusters, endpoints, _] = &mut self.kinds;
         for (name, resource) in changes {
@@ -298,8 +301,9 @@ impl Subscription {
         }
     }
 
-    /// Returns the changes that may be sent now, and whether others are still waiting. With
-    /// `trial`, only those names are considered, plus all removals.
+    /// Returns the changes that may be sent now, and whether other changes still wait for their
+    /// dependencies. `trial` is a subset of a rejected response that is being retried. If it is
+    /// set, only the resources in it are considered, plus all removals.
     fn sendable_changes(
         &mut self,
         kind: ResourceType,
@@ -426,8 +430,8 @@ impl Subscription {
             return SendDecision::Blocked;
         }
         let is_ready = |name: &str| clusters.client_surely_has(name) && endpoints.client_has(name);
-        // If only the cluster for gRPC is rejected, the listener is sent after
-        // `DEPENDENCY_WAIT_MAX`.
+        // A rejected gRPC cluster does not block the listener: the listener only waits, and is sent
+        // after `DEPENDENCY_WAIT_MAX`.
         let grpc = grpc_cluster_of(name);
         let has_grpc = resources.get(ResourceType::Cluster, &grpc).is_some();
         if is_ready(name) && (!has_grpc || is_ready(&grpc)) {
@@ -513,7 +517,8 @@ fn version_of<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>) -> String 
     format!("{:016x}", hash.digest())
 }
 
-/// Returns the version that 0.3.0 gave to all resources of a type.
+/// Returns the state-of-the-world version string that sidecar 0.3.0 would have sent for all
+/// resources of this type.
 fn legacy_v0_3_version(kind: ResourceType, resources: &Resources) -> String {
     let all = resources.all(kind);
     version_of(all.map(|current| current.in_encoding(ListenerEncoding::V0_3)))

@@ -37,8 +37,8 @@ const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Name of Envoy's Prometheus metric for a cluster's total response time, in milliseconds.
 const RESPONSE_TIME_METRIC: &str = "envoy_cluster_upstream_rq_time_sum";
 
-/// Client for the admin interface of an Envoy on this host, whichever discovery API configures that
-/// Envoy.
+/// Client for the admin interface of an Envoy on this host. It works regardless of which discovery
+/// API that Envoy gets its configuration from.
 #[derive(Debug)]
 pub struct AdminClient {
     /// The `host:port` of Envoy's admin interface; `None` if it has none.
@@ -81,7 +81,8 @@ struct SocketAddress {
     port_value: u16,
 }
 
-/// A counter with its value as text. A missing value is 0.
+/// A counter in Envoy's `/clusters` response, whose value is a JSON string. A missing value means
+/// 0.
 #[derive(Debug, Deserialize)]
 struct Stat {
     name: String,

@@ -22,8 +22,8 @@ use proxy::calls::{
     counter_increase,
 };
 
-/// First version that ends a request when its client closes the connection (`option abortonclose`
-/// by default).
+/// First HAProxy version that by default aborts a request when its client closes the connection
+/// (`option abortonclose`).
 const ABORT_ON_CLOSE_MIN_VERSION: (u32, u32) = (3, 3);
 
 /// Turns HAProxy's cumulative counters into calls since the last reading.
@@ -53,7 +53,8 @@ pub(super) struct ProxyCounts {
     servers: HashMap<String, (Option<InstanceName>, CallStats)>,
 }
 
-/// Counters of a proxy or a server, or their increase.
+/// Call counters of a HAProxy frontend, backend or server. Also used for the difference between two
+/// readings.
 #[derive(Debug, Clone, Copy, Default)]
 struct CallStats {
     total: u64,
@@ -76,8 +77,8 @@ impl CallStats {
                 // error, and a 5xx response is already counted as one.
                 let successful = row.number("hrsp_2xx") + row.number("hrsp_3xx");
                 let cut_off = row.number("srv_abrt").min(successful);
-                // A request has no status at all if its client gives up while HAProxy tries to
-                // connect.
+                // Count `hrsp_other` as failures: a request gets no status at all if its client
+                // gives up while HAProxy is still connecting to a server.
                 (row.number("stot"), cut_off + row.number("hrsp_other"))
             }
             ("FRONTEND" | "BACKEND", _) => (row.number("stot"), failed),
@@ -164,8 +165,8 @@ impl CallTracker {
         self.process.is_some()
     }
 
-    /// Whether the last reading was of this process. In a container, a new process may have the ID
-    /// of the last one.
+    /// Whether the last reading came from the HAProxy process with this PID and uptime. The uptime
+    /// is compared too, because in a container a new process may reuse the PID.
     pub(super) fn is_same_process(&self, (pid, uptime): (u32, Duration)) -> bool {
         self.process
             .is_some_and(|(known, earlier)| known == pid && earlier <= uptime)
@@ -181,8 +182,9 @@ impl CallTracker {
         is_partial: bool,
     ) {
         let is_same = self.is_same_process(process);
-        // Do not report the counts of an older process, such as a replaced one that still responds:
-        // they may be arbitrarily old.
+        // If this is another process than last time, report its counts only if it started after the
+        // last reading. The counts of an older process, such as a replaced one that still responds,
+        // may be arbitrarily old.
         let is_recent = is_same || process.1 <= self.read_at.elapsed();
         (self.process, self.read_at) = (Some(process), began);
         if !is_same {
@@ -194,8 +196,8 @@ impl CallTracker {
         for (name, counts) in proxies.iter().filter(|_| is_recent) {
             let earlier = self.proxies.get(name).cloned().unwrap_or_default();
             let service = match (earlier.service.clone(), &counts.service) {
-                // Skip a backend that now belongs to another service: its counters do not show
-                // which calls went to which.
+                // Skip a backend that was reassigned to another service since the last reading: its
+                // counters do not show which calls went to which service.
                 (Some(former), Some(service)) if former != *service => continue,
                 (Some(service), _) => service,
                 (None, Some(service)) => service.clone(),
@@ -252,8 +254,8 @@ fn unobservable_errors(backend: &str, unit: Unit, version: (u32, u32)) -> Undete
     }
 }
 
-/// Parses the counters of the backends in a `show stat` table. A frontend is included if its port
-/// has no backend, as it then responds by itself.
+/// Parses the counters of the backends in a `show stat` table. A frontend is included only if its
+/// port has no backend, because the frontend then responds to clients itself.
 pub(super) fn parse_proxy_counts<'a>(
     table: &str,
     version: (u32, u32),

@@ -14,8 +14,8 @@ const DESCRIPTORS_PER_THREAD: u64 = 3;
 /// Maximum number of threads of HAProxy, and of thread groups.
 const THREADS_MAX: u64 = 1024;
 const THREAD_GROUPS_MAX: u64 = 32;
-/// Number of threads that every HAProxy version keeps in one group. HAProxy 3.4 splits more into
-/// several groups.
+/// Largest number of threads that every HAProxy version keeps in a single thread group. With more
+/// threads, HAProxy 3.4 creates several groups.
 const GROUP_THREADS_MAX: u64 = 16;
 
 /// Connection and thread limits that fit within HAProxy's file descriptor limit.
@@ -37,7 +37,9 @@ pub(super) struct ProcessLimits {
 }
 
 impl ProcessLimits {
-    /// Limits of the running `master`, which reloads keep, or of a process that this agent starts.
+    /// Returns the limits that the next HAProxy worker will have. If a `master` is running, its
+    /// descriptor limit applies, because a reload keeps it. Otherwise HAProxy will inherit this
+    /// agent's limit.
     pub(super) fn for_master(master: Option<Pid>) -> Self {
         let own = || getrlimit(Resource::Nofile).maximum;
         let descriptors = master.and_then(descriptor_limit_of).or_else(own);
@@ -54,20 +56,21 @@ impl ProcessLimits {
         }
     }
 
-    /// Returns settings with which HAProxy can start with this many ports, allowing `connections`
-    /// if possible.
+    /// Returns `maxconn` and thread settings with which HAProxy can start with this number of
+    /// `ports`. `connections` is the preferred `maxconn`.
     ///
-    /// HAProxy refuses to start if its descriptors do not suffice for its `maxconn`. It opens every
-    /// port once per thread group, and only HAProxy knows its threads and groups: they depend on
-    /// its version and on the operator's settings. So `maxconn` is set only if it fits in the worst
-    /// case.
+    /// HAProxy refuses to start if its descriptor limit is too low for its `maxconn`. It opens
+    /// every port once per thread group, and the agent cannot know the number of threads and
+    /// groups: they depend on HAProxy's version and on the operator's settings. So `maxconn` is set
+    /// only if it fits in the worst case.
     pub(super) fn capacity(self, ports: u64, connections: u64) -> ConnectionCapacity {
         let needed = |threads: u64| {
             ports * threads.min(THREAD_GROUPS_MAX) + DESCRIPTORS_PER_THREAD * threads
         };
         let always_fits =
             DESCRIPTORS_RESERVED + needed(THREADS_MAX) + 2 * connections <= self.descriptors;
-        // Reserve at least half of the descriptors for connections.
+        // Limit HAProxy to one thread group if its listeners and threads could otherwise take more
+        // than half of the descriptors. The rest is needed for connections.
         let needs_one_group = needed(self.processors) > self.descriptors / 2;
         ConnectionCapacity {
             connections: if always_fits {

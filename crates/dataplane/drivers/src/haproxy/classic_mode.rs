@@ -2,14 +2,16 @@
 //! change.
 //!
 //! The steps are: render, compare, write a temporary file, verify, install, reload. A failed step
-//! leaves the file and HAProxy unchanged. The first change is applied at once. Later ones wait for
-//! the hold-down and are then applied together. A HAProxy that has died is restarted.
+//! leaves the file and HAProxy unchanged. The first change is applied at once. Later changes wait
+//! for the hold-down (the minimum time between reloads) and are then applied together. A HAProxy
+//! that has died is restarted.
 //!
-//! Nearby instances that recover get their full weight at once, without a ramp-up.
+//! Nearby instances that recover get their full weight at once, because each step of a gradual
+//! ramp-up would cost a reload.
 //!
-//! With the built-in template, an instance that does not read for 25 s counts as lost, like one
-//! whose host is dead. Idle connections to a dead host stay open with HAProxy 2.2 or custom
-//! commands.
+//! With the built-in template, an instance that does not read from its connection for 25 s counts
+//! as lost, like one whose host is dead. With HAProxy 2.2 or custom commands, TCP keepalive times
+//! are not configured, so idle connections to a dead host stay open.
 
 use std::{fmt::Display, path::Path, time::SystemTime};
 
@@ -42,7 +44,8 @@ const KEEPALIVE_TIMES_MIN_VERSION: (u32, u32) = (2, 3);
 /// change.
 #[derive(Debug, Default)]
 pub(super) struct ClassicMode {
-    /// Configuration that HAProxy runs, rendered with a fixed time for comparison.
+    /// The configuration that HAProxy runs. It is rendered with a fixed timestamp, so that a new
+    /// rendering differs only if something real has changed.
     applied: Option<String>,
     /// Whether the applied configuration reflects the newest view and template.
     is_current: bool,
@@ -86,7 +89,8 @@ impl ClassicMode {
         self.render_and_reload(haproxy, &catalog, &routes).await?;
         self.is_current = true;
         let missing = catalog.omitted.into_iter().filter(|omitted| {
-            // An instance with only UDP ports is not missing from HAProxy.
+            // Do not report an instance with only UDP ports as missing, since HAProxy never serves
+            // UDP.
             !matches!(&omitted.reason, OmissionReason::PortsDiffer { has, .. } if has.is_empty())
         });
         let missing = missing.map(|omitted| (omitted.hostname, omitted.id));
@@ -202,7 +206,8 @@ async fn install_and_reload(
         verify().await?;
         block_in_place(|| file.install(draft))?;
     } else {
-        // The verify command does not name the file, so it can only check the installed one.
+        // The custom verify command does not contain the configuration file's path, so it cannot be
+        // pointed at the draft. Install the draft first, and verify it in place.
         block_in_place(|| file.install(draft))?;
         verify().await?;
     }

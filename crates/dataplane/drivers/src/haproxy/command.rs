@@ -14,7 +14,8 @@ use super::{HaproxyMode, error::HaproxyError, process::HaproxyProcess};
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shells to try: the one that Go Sidecar uses, then the one that every system has.
 const SHELLS: [&str; 2] = ["/bin/bash", "/bin/sh"];
-/// Timeout for `haproxy -v`. A wrapper script may not support that option.
+/// Timeout for `haproxy -v`. The configured binary may be a wrapper script that does not support
+/// that option, and so does not exit.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of HAProxy's messages in an error, in characters.
 const REASON_CHARS_MAX: usize = 400;
@@ -54,8 +55,8 @@ impl HaproxyProcess {
         self.run(&line.map(str::to_owned)).await
     }
 
-    /// Runs a command with its output in a file instead of a pipe: a master writes to it after the
-    /// agent has exited.
+    /// Runs a command with its output redirected to a log file. A pipe would not do, because
+    /// HAProxy's master process keeps writing after the agent has exited.
     pub(super) async fn run_with_log(&self, line: &[String]) -> Result<(), HaproxyError> {
         let exit = async {
             let path = self.config.dir.join(LOG_FILE);
@@ -85,7 +86,7 @@ impl HaproxyProcess {
         Err(HaproxyError::Command(failure))
     }
 
-    /// Returns the reason of a failure from the daemon's output.
+    /// Reads HAProxy's log file, and extracts the reason for a failure from it.
     pub(super) fn failure_reason_from_log(&self) -> String {
         let log = fs::read(self.config.dir.join(LOG_FILE)).unwrap_or_default();
         self.failure_reason(&String::from_utf8_lossy(&log))

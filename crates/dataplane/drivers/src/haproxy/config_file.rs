@@ -42,7 +42,7 @@ impl ConfigFile {
         }
     }
 
-    /// Destination of [`ConfigFile::write_draft`].
+    /// Returns the path of the temporary file that [`ConfigFile::write_draft`] writes.
     pub(super) fn draft_path(&self) -> &Path {
         &self.draft_path
     }
@@ -94,7 +94,7 @@ impl ConfigFile {
         })
     }
 
-    /// Deletes the backup, because the installed text works.
+    /// Deletes the backup. Call it once HAProxy runs the newly installed configuration.
     pub(super) fn discard_backup(&self) {
         let _ = fs::remove_file(&self.backup_path);
     }

@@ -24,7 +24,8 @@ use proxy::{
     traffic::Traffic,
 };
 
-/// Timeouts for reading the counters: normally, and when the reading delays a reload.
+/// Timeout for a regular reading of the counters. The next constant is the shorter timeout for the
+/// reading just before a reload, which has to wait for it.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const RELOAD_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of pools (pre-allocated backends) to query one by one. HAProxy 2.6 needs 0.16 ms
@@ -86,7 +87,8 @@ impl HaproxyCounters {
         }
     }
 
-    /// Saves the call counts of a process that is about to be replaced, if anyone reads them.
+    /// Reads and keeps the call counts of the HAProxy process that a reload is about to replace.
+    /// Does nothing if call counts have never been requested.
     pub(super) async fn save_before_reload(&self, routes: &Routes) {
         let collecting = async {
             let ledger = &mut *self.call_tracker.lock().await;
@@ -119,8 +121,8 @@ impl HaproxyCounters {
         Ok(())
     }
 
-    /// Reads the call counters into `ledger`. Cancel safe, as it changes the ledger only after the
-    /// last response.
+    /// Reads HAProxy's call counters into the given tracker. Cancel safe, as the tracker is changed
+    /// only after the last response.
     async fn read_calls(
         &self,
         ledger: &mut CallTracker,

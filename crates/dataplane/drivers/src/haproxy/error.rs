@@ -33,10 +33,12 @@ pub(super) enum HaproxyError {
          unchanged"
     )]
     Unmanaged(String, String),
-    /// HAProxy runs, but its socket has no listener. It is replaced if this persists.
+    /// HAProxy is running, but its admin socket refuses connections. The agent replaces HAProxy if
+    /// this persists.
     #[error("HAProxy runs, but {0}")]
     Unreachable(SocketError),
-    /// HAProxy exited too often, or before its first response. The restart waits for a backoff.
+    /// HAProxy has exited too often, or exited before it first responded. It is restarted after a
+    /// backoff.
     #[error("HAProxy has exited again, restarting it after a pause")]
     RestartBackoff,
     /// The bind address is not assigned to this host. It may appear before the next check.
@@ -82,7 +84,8 @@ pub(super) enum HaproxyError {
         format_ports(.0)
     )]
     PoolsExhausted(Vec<u16>),
-    /// The next start or reload is not due before this time. The status stays unchanged.
+    /// The next start or reload has to wait until this time. This is not a failure, so the reported
+    /// status stays unchanged.
     #[error("an HAProxy reload is pending")]
     Deferred(Instant),
 }

@@ -58,9 +58,9 @@ pub(super) struct TemplateInstance {
 /// An instance that templates do not see.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct OmittedInstance {
-    /// Name of its service.
+    /// Name of the instance's service.
     pub(super) service: String,
-    /// Name of its host.
+    /// Name of the instance's host.
     pub(super) hostname: String,
     /// ID of the instance.
     pub(super) id: String,
@@ -118,7 +118,8 @@ struct RoutedInstance {
 type RoutedInstances<'a> = BTreeMap<(&'a str, &'a str), RoutedInstance>;
 
 impl TemplateCatalog {
-    /// Combines a snapshot with the routes of the same snapshot.
+    /// Builds the catalog for templates from a catalog snapshot and the routes that were computed
+    /// from it.
     pub(super) fn new(snapshot: &Snapshot, routes: &Routes) -> Self {
         let routed = routed_instances(routes);
         let vacant = routes.by_port.iter().filter(|(_, route)| route.is_vacant());

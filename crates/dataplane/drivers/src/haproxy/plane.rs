@@ -23,7 +23,8 @@ use sys::backoff::Backoff;
 
 /// Interval between searches for a syslog receiver.
 const SYSLOG_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum backoff before a failed step of classic mode is retried. Each attempt runs commands.
+/// Maximum backoff before a failed step of classic mode is retried. It is long because each attempt
+/// runs external commands.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Time for HAProxy's connections to drain when its container stops, the same as for the built-in
 /// proxy.
@@ -135,7 +136,8 @@ impl Plane for HaproxyPlane {
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         let is_same = |old: Arc<View>| match self.mode {
             _ if !Arc::ptr_eq(&old.routes, &view.routes) => false,
-            // Templates also use the catalog records, so any change to those counts.
+            // Templates can also read the catalog's records, so in classic mode any catalog change
+            // may alter the configuration.
             ModeDriver::Classic(_) => old.catalog.changes == view.catalog.changes,
             ModeDriver::Runtime(_) => {
                 ports_needed_by_containers(&old) == ports_needed_by_containers(view)
@@ -153,9 +155,10 @@ impl Plane for HaproxyPlane {
 
     async fn shut_down(self, leaving: bool) {
         let process = &self.haproxy.process;
-        // If the agent is PID 1 of a container, its exit kills HAProxy, so drain first. Under a
-        // supervisor, HAProxy outlives the agent as on a host. A configured command may have
-        // started it elsewhere.
+        // If the agent is PID 1 of a container, its exit kills HAProxy, so let HAProxy drain first.
+        // That is unnecessary if a supervisor is PID 1, as HAProxy then outlives the agent. It is
+        // also skipped with a custom reload command, which may have started HAProxy outside this
+        // container.
         let is_last_chance =
             leaving && std::process::id() == 1 && process.config.reload_command.is_none();
         match self.mode {

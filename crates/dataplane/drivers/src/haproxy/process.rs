@@ -53,8 +53,9 @@ impl HaproxyProcess {
                 arguments.is_empty(),
             );
             if is_ours || has_exited {
-                // PID 1 of a container inherits every HAProxy and has to reap it. A daemon leads a
-                // group with its workers.
+                // If the agent is PID 1 of a container, it inherits every HAProxy daemon and has to
+                // reap it. The daemon's PID is also the ID of the process group that contains its
+                // workers.
                 self.orphans.watch(*pid);
             }
             is_ours
@@ -62,8 +63,8 @@ impl HaproxyProcess {
         pids
     }
 
-    /// Whether HAProxy runs; `None` if unknown. A configured reload command need not write a pid
-    /// file.
+    /// Returns whether HAProxy is running. `None` if that is unknown, for example because a custom
+    /// reload command has not written a pid file.
     pub(super) fn is_running(&self) -> Option<bool> {
         let is_known = self.config.reload_command.is_none() || self.config.pid_file.exists();
         (cfg!(target_os = "linux") && is_known).then(|| !self.pids().is_empty())
@@ -79,8 +80,8 @@ impl HaproxyProcess {
             && has_name(pid, &config.binary)
     }
 
-    /// Verifies `file`. A configured command that does not name the configuration file runs
-    /// unchanged.
+    /// Checks that `file` is a valid HAProxy configuration. A custom verify command is run with
+    /// `file` in place of the configured path, or unchanged if it does not contain that path.
     pub(super) async fn verify_config(&self, file: &Path) -> Result<(), HaproxyError> {
         match &self.config.verify_command {
             Some(command) => {
@@ -165,7 +166,7 @@ mod tests {
     use super::*;
     use crate::haproxy::test_script;
 
-    /// A program with HAProxy's name, and the processes started from it.
+    /// Test fixture: a script named `haproxy`, and the child processes that the test has started.
     struct Processes {
         dir: tempfile::TempDir,
         children: Vec<Child>,

@@ -60,12 +60,14 @@ pub struct HaproxyConfig {
 }
 
 impl HaproxyPools {
-    /// Maximum number of pools of one kind. Each uses memory from HAProxy's start on.
+    /// Maximum number of pools of one kind. Each pool uses memory as soon as HAProxy starts, even
+    /// while it is empty.
     pub const MAX: u16 = 8192;
 }
 
 impl HaproxyConfig {
-    /// Returns the admin socket. That of classic mode is beside the pid file, as in Go Sidecar.
+    /// Returns the path of HAProxy's admin socket. In classic mode it is next to the pid file, as
+    /// in Go Sidecar.
     pub fn admin_socket(&self) -> PathBuf {
         match self.mode {
             HaproxyMode::Classic => self.pid_file.with_file_name("haproxy_stats.sock"),

@@ -87,7 +87,7 @@ mod system {
             && capabilities(None).is_ok_and(|sets| !sets.effective.contains(CapabilitySet::KILL))
     }
 
-    /// Returns those of the processes and their children that do not belong to root.
+    /// Returns the processes among `pids` and their children that do not run as root.
     pub(super) fn non_root_workers(pids: &[Pid]) -> Vec<Worker> {
         let worker = |number: u32| {
             let status = fs::read_to_string(format!("/proc/{number}/status")).ok()?;
@@ -121,7 +121,7 @@ mod system {
     }
 }
 
-/// Other systems have no capabilities.
+/// Stubs for systems other than Linux, which have no capabilities such as `CAP_KILL`.
 #[cfg(not(target_os = "linux"))]
 mod system {
     use super::{Pid, Worker, io};

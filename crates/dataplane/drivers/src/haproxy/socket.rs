@@ -11,7 +11,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Timeout for a response, and for the connection.
+/// Timeout for connecting to HAProxy's socket, and for receiving a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of a response, in bytes: about 100,000 servers.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -21,7 +21,7 @@ const PROMPT: &[u8] = b"\n> ";
 /// Reason why there is no usable response. It is unknown whether HAProxy executed the command.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SocketError {
-    /// The socket has no listener. A retry helps once there is one.
+    /// Connecting to the socket failed. A retry can succeed once HAProxy listens on it.
     #[error("HAProxy's socket {0}: {1}")]
     Connect(String, io::Error),
     /// The connection broke.

@@ -27,7 +27,8 @@ pub(super) struct StatRow<'a> {
 }
 
 impl<'a> ProxyRoutes<'a> {
-    /// Returns the ServicePort and the route of a proxy.
+    /// Returns the ServicePort and the route that belong to the HAProxy frontend or backend named
+    /// `proxy`.
     pub(super) fn route_for(&self, proxy: &str) -> Option<(u16, &'a Route)> {
         let port = self
             .pools
@@ -67,8 +68,8 @@ impl<'a> StatRow<'a> {
     }
 }
 
-/// Parses the ServicePort from the name of a proxy. The templates of Go Sidecar and the built-in
-/// one name proxies `<service>-<ServicePort>`.
+/// Parses the ServicePort from the name of a HAProxy frontend or backend. Both the built-in
+/// template and Go Sidecar's templates name them `<service>-<ServicePort>`.
 pub(super) fn port_from_name(proxy: &str) -> Option<u16> {
     proxy.rsplit_once('-')?.1.parse().ok()
 }

@@ -182,8 +182,9 @@ impl<'a> InstanceAddresses<'a> {
         Self(places.collect())
     }
 
-    /// Returns the address of an instance for a ServicePort: the address in the port's route, or,
-    /// for an instance that is in no route, that of its first matching port.
+    /// Returns the IP address and port for a template function's arguments, which are a ServicePort
+    /// and an instance. The address comes from that port's route. If the instance is not in the
+    /// route, it comes from the first matching port of the instance's record.
     fn find(&self, arguments: &[Value]) -> (Option<IpAddr>, Option<u16>) {
         let wanted = parse_service_port(arguments).and_then(|port| u16::try_from(port).ok());
         let (Some(wanted), Some(instance)) = (wanted, arguments[1].downcast::<TemplateInstance>())

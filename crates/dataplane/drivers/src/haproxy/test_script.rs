@@ -11,11 +11,11 @@ use std::{
 use super::{HaproxyConfig, HaproxyMode, HaproxyPlane, HaproxyPools};
 use proxy::plane::PlaneRunner;
 
-/// Creates the executable `haproxy` in a directory.
+/// Creates an executable script `haproxy` with this `text` in `dir`, and returns its path.
 ///
-/// Another process copies it into place. If this process had it open for writing, a child started
-/// by another test could inherit the descriptor for a moment, and the system does not execute a
-/// file that is open for writing.
+/// The script is copied into place by the `install` command. If this process opened it for writing,
+/// a child started by another test could inherit the descriptor for a moment, and the system
+/// refuses to execute a file that is open for writing.
 pub(super) fn haproxy(dir: &Path, text: &str) -> PathBuf {
     let (draft, script) = (dir.join("draft"), dir.join("haproxy"));
     fs::write(&draft, text).unwrap();

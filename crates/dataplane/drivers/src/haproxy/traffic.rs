@@ -12,7 +12,8 @@ use proxy::{
 /// time of the last 1,024 responses, so the times are accumulated here.
 pub(super) type ResponseTimeSums = HashMap<String, (u64, f64)>;
 
-/// Adds the servers in HAProxy's CSV table that have an address and a ServicePort.
+/// Adds the counters of each server in HAProxy's `show stat` table to `traffic`. Skips servers
+/// without an address or a ServicePort.
 pub(super) fn add_server_traffic(
     table: &str,
     port_of: impl Fn(&str) -> Option<u16>,

@@ -38,7 +38,8 @@ use super::{
 
 /// The compiled BPF programs, built from `program.c` by `crates/dataplane/proxy/build-bpf`.
 const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!("program.o");
-/// Names of the programs in `program.c`. Each is attached where its section says.
+/// Names of the BPF programs in `program.c`. Each program's ELF section name determines the hook
+/// that it is attached to.
 const PROGRAM_NAMES: [&str; 9] = [
     "connect4",
     "connect6",
@@ -50,11 +51,11 @@ const PROGRAM_NAMES: [&str; 9] = [
     "getpeername6",
     "release",
 ];
-/// Locked memory limit needed for full-size maps, which take 25 MiB, and twice that during an
-/// upgrade.
+/// Minimum `RLIMIT_MEMLOCK` for full-size BPF maps, in KiB. The maps take 25 MiB, and twice that
+/// during an upgrade.
 const FULL_MAPS_MEMLOCK_KIB: u64 = 64 * 1024;
-/// With a lower locked memory limit the maps shrink by this factor, so that two versions fit into 8
-/// MiB.
+/// Factor by which the BPF maps shrink if `RLIMIT_MEMLOCK` is below `FULL_MAPS_MEMLOCK_KIB`. The
+/// maps of two versions then fit into 8 MiB.
 const SMALL_MAPS_DIVISOR: u32 = 8;
 const BPF_FS_PATH: &str = "/sys/fs/bpf";
 /// File system type numbers of bpffs and cgroup v2, from `linux/magic.h`.
@@ -113,7 +114,8 @@ impl BpfAttachment {
         has_all_pins(&self.directory) && fs::metadata(path).is_ok_and(|group| group.ino() == *id)
     }
 
-    /// Detaches the programs of other versions.
+    /// Detaches all other versions of the BPF programs, such as the one that was attached before an
+    /// upgrade.
     pub(super) fn detach_other_versions(&self) {
         for other in version_directories(&self.directory).filter(|other| *other != self.directory) {
             if let Err(error) = remove_directory(&other) {
@@ -203,8 +205,8 @@ pub fn hidden_programs_warning(gossip_port: u16) -> Option<Problem> {
     )
 }
 
-/// Whether this process could detach BPF programs. The BPF file system is read-only for many
-/// services.
+/// Whether this process could detach BPF programs. It cannot if the BPF file system is mounted
+/// read-only, as it is for many systemd services.
 pub fn can_detach() -> bool {
     access(BPF_FS_PATH, Access::WRITE_OK) != Err(Errno::ROFS)
 }

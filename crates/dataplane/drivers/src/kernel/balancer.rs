@@ -93,8 +93,9 @@ impl Balancer {
         })
     }
 
-    /// Writes the routes that have changed. Returns their number, and the last error of the kernel.
-    /// Rejected services are not in the maps, and the next call tries again.
+    /// Writes the changed routes to the BPF maps. Returns the number of changed services, and the
+    /// last map error, if any. A service that the kernel rejects is left out of the maps, and the
+    /// next call retries it.
     pub(super) fn update(
         &mut self,
         routes: &Arc<Routes>,
@@ -181,7 +182,8 @@ impl Balancer {
         route.filter(|route| route.mode == ProxyMode::Tcp)
     }
 
-    /// New endpoints of these ports that are on this host and have no accepting process.
+    /// Returns the endpoints of `ports` that are on this host but at which no process accepts
+    /// connections. Endpoints that the kernel already serves are not checked again.
     fn endpoints_without_acceptor(
         &self,
         protocol: Protocol,
@@ -221,8 +223,9 @@ impl Balancer {
         let is_host_only = route.endpoints.iter().any(|endpoint| {
             let ip = endpoint.address.ip();
             if self.local_addresses.contains(&ip) {
-                // A container may have the same address. The BPF programs can detect that only for
-                // TCP, so restrict UDP to the host.
+                // The endpoint has one of this host's addresses, but inside a container that
+                // address may belong to the container. The BPF programs can detect that only for
+                // TCP, so redirect UDP only for clients on the host.
                 port.0 == Protocol::Udp
             } else {
                 endpoint.hostname == hostname && is_behind_bridge(ip)
@@ -272,8 +275,8 @@ fn own_addresses() -> Option<BTreeSet<IpAddr>> {
     addresses.map(BTreeSet::from_iter).ok()
 }
 
-/// Whether this host reaches an address through a bridge. Docker drops the packets between its
-/// bridges.
+/// Whether this host reaches `ip` through a bridge interface. Containers on other bridges cannot
+/// reach such an address, because Docker drops packets between its bridges.
 fn is_behind_bridge(ip: IpAddr) -> bool {
     source_towards(ip).is_some_and(|source| {
         let mut all = interfaces().into_iter();

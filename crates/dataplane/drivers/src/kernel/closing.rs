@@ -114,8 +114,8 @@ fn in_each_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> 
 /// Family and identity of a socket.
 type SocketIdentity = (u8, SocketId);
 
-/// Lists the sockets of this network namespace that the programs have connected, with their
-/// endpoints.
+/// Calls `take` for each socket in this network namespace that the BPF programs have redirected,
+/// with the endpoint that it is connected to.
 fn list_redirected_sockets(
     sockets: &MapData,
     mut take: impl FnMut(ServiceEndpoint, SocketIdentity),
@@ -133,7 +133,8 @@ fn list_redirected_sockets(
     listed.map_err(io::Error::other)
 }
 
-/// Endpoint and identity of the socket in an `inet_diag_msg`, if the programs have connected it.
+/// Parses an `inet_diag_msg` into the socket's endpoint and identity. Returns `None` unless the BPF
+/// programs have redirected the socket.
 fn parse_redirected_socket(message: &[u8]) -> Option<(ServiceEndpoint, SocketIdentity)> {
     let (peer, attributes) = (
         sock_diag::read_peer_address(message)?,

@@ -35,10 +35,10 @@ const LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
 pub struct KernelPlane {
     settings: Settings,
     view: Option<Arc<View>>,
-    /// `None` while no programs are attached.
+    /// The attached BPF programs with their routes; `None` while no programs are attached.
     balancer: Option<Balancer>,
-    /// The BPF socket map, saved when another process detached the programs, so that they reuse it
-    /// when they are attached again.
+    /// The BPF socket map, kept after another process has detached the programs. The programs reuse
+    /// it when they are attached again.
     sockets: Option<Arc<MapData>>,
     /// The running reachability probe of hosts that have no agent; at most one at a time.
     host_probe: JoinSet<BTreeSet<IpAddr>>,
@@ -50,7 +50,7 @@ pub struct KernelPlane {
 }
 
 impl KernelPlane {
-    /// Creates the data plane. The kernel stays unchanged until the first view.
+    /// Creates the data plane. No BPF program is attached until the first route update.
     pub fn new(settings: Settings) -> Self {
         Self {
             settings,
@@ -222,7 +222,8 @@ impl Plane for KernelPlane {
         Some(self.balancer.as_ref()?.calls.clone())
     }
 
-    /// Ignores this host's departure from the cluster, which is no reason to close connections.
+    /// Returns a schedule that stops applying updates once this host starts to leave the cluster.
+    /// Leaving is no reason to close open connections.
     fn schedule(&self) -> CheckSchedule {
         CheckSchedule {
             follows_departure: false,

@@ -18,16 +18,16 @@ pub(super) enum IneligibleReason {
     /// An endpoint has a loopback or link-local address, whose packets cannot leave the host.
     #[error("an endpoint has a loopback or link-local address")]
     Scope,
-    /// An endpoint is another service at the bind address, but a connection is translated only
-    /// once.
+    /// An endpoint is itself a service port at the bind address. That would need a second redirect,
+    /// but the BPF programs redirect a connection only once.
     #[error("an endpoint is another service of this proxy")]
     Chained,
-    /// An instance is private: the kernel has no tunnels, and Docker isolates containers on
-    /// different networks.
+    /// An instance has no published port, or is reached through a tunnel. The kernel cannot use
+    /// tunnels, and Docker isolates containers on different networks.
     #[error("an instance has no published port, or is reached through a tunnel")]
     Private,
-    /// The service uses a balancing label, but the kernel tracks neither clients nor their open
-    /// connections.
+    /// The service has the label `Sticky`, `SidecarBackup` or `OnUnhealthy`. The kernel cannot
+    /// honour those, as it tracks neither clients nor their open connections.
     #[error("the service has the label Sticky, SidecarBackup or OnUnhealthy")]
     Balancing,
     /// The instances' host does not respond, and the kernel cannot make clients wait for it.
@@ -55,7 +55,8 @@ pub(super) fn unusable_bind_reason(bind: IpAddr) -> Option<&'static str> {
 }
 
 /// Returns the endpoints of a route with their weights. Instances that share an address become one
-/// endpoint with their largest weight. An endpoint that is the ServicePort itself is left out.
+/// endpoint with their largest weight. An endpoint whose address is the service's own (`bind` and
+/// `port`) is left out.
 ///
 /// # Errors
 /// The reason why the kernel cannot serve the route.

@@ -80,7 +80,8 @@ fn write_rules(ruleset: &Ruleset, batch: &mut Batch) {
     let (offset, length) = ruleset.destination_field();
     for kind in CONTAINER_INTERFACE_KINDS {
         ruleset.add_rule(batch, CHAIN_NAME, RULE_COMMENT, &|rule| {
-            // Packets of this host have no input interface, and do not match.
+            // Match on the kind of the input interface. Packets that this host sends itself have no
+            // input interface, so they never match.
             rule.load_meta(META_INPUT_KIND).equals(kind);
             rule.load_meta(META_FAMILY).equals(&[ruleset.family()]);
             rule.load_payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)

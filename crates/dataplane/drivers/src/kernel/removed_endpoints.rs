@@ -14,9 +14,10 @@ use catalog::{LocalHost, Service, Snapshot, Status};
 
 use routes::PortKey;
 
-/// Time for which an endpoint counts as dead, unless an instance is back at its address.
+/// How long a dead endpoint is remembered. It is forgotten earlier if an instance returns to its
+/// address.
 const DEAD_ENDPOINT_TTL: Duration = Duration::from_secs(23 * 3600);
-/// Maximum number of counted dead endpoints. The oldest is evicted first.
+/// Maximum number of dead endpoints that are remembered. The oldest is evicted first.
 const DEAD_ENDPOINTS_MAX: usize = 8192;
 /// How many times the connections to a dead endpoint are closed. The second round catches
 /// connections that were still being opened when the endpoint died.
@@ -67,7 +68,8 @@ impl RemovedEndpoints {
         self.lingering.insert(endpoint, instance);
     }
 
-    /// Adds the endpoints of an earlier agent, whose instances are not known.
+    /// Starts tracking the endpoints that an earlier agent left in the BPF maps. The maps do not
+    /// record which instances they belong to.
     pub fn adopt_from_previous_agent(
         &mut self,
         endpoints: BTreeSet<ServiceEndpoint>,
@@ -133,8 +135,9 @@ impl RemovedEndpoints {
         self.lingering.keys().map(|(_, address)| *address)
     }
 
-    /// Returns the IP addresses of removed endpoints that still keep their connections, and whose
-    /// host has no agent and is no longer expected to return.
+    /// Returns the IP addresses to probe for reachability: those of removed endpoints that still
+    /// keep their connections, if their host has no running agent and the cluster no longer expects
+    /// that agent to return.
     pub fn hosts_without_agent(&self, snapshot: &Snapshot) -> BTreeSet<IpAddr> {
         let endpoints = self.lingering.iter();
         let orphaned = endpoints.filter(|(_, (host, _))| {

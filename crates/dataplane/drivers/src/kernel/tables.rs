@@ -31,8 +31,8 @@ pub(super) const CALLS_MAP: &str = "calls";
 pub(super) const OVERFLOW_CALLS_MAP: &str = "overflow_calls";
 const OPEN_CALLS_MAP: &str = "open_calls";
 
-/// Maximum numbers of map entries. The kernel allocates 16 bytes per entry up front, and the rest
-/// on use.
+/// Capacities of the BPF maps, in entries. The kernel allocates 16 bytes per entry up front, and
+/// the rest of an entry when it is used.
 const SERVICES_MAX: u32 = 16_384;
 const SLOTS_MAX: u32 = 131_072;
 const ENDPOINTS_MAX: u32 = 65_536;
@@ -232,7 +232,7 @@ impl BpfMaps {
         let written = self.written.get(&port);
         let written = written.map_or(&[][..], |service| &service.order);
         for address in order.iter().filter(|address| !written.contains(address)) {
-            // An existing endpoint keeps its count.
+            // `BPF_NOEXIST` keeps the connection count of an endpoint that is already in the map.
             let endpoint = endpoint_key(port, *address);
             match self.endpoints.insert(endpoint, 0, BPF_NOEXIST) {
                 Err(error) if is_already_present(&error) => {}
@@ -346,8 +346,8 @@ pub(super) fn decode_service_key(key: ServiceKey) -> PortKey {
 
 fn encode_service(generation: u64, turns: usize, is_host_only: bool) -> ServiceValue {
     let turns = u32::try_from(turns).unwrap_or(u32::MAX);
-    // Vary the first slot, or a service that changes often would always start with the same
-    // endpoint.
+    // Start each generation at a different slot. Otherwise a service that changes often would send
+    // most connections to its first endpoint.
     let next = generation as u32 % turns.max(1);
     let mut value = [0; 24];
     value[..8].copy_from_slice(&generation.to_ne_bytes());

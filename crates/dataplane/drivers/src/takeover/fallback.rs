@@ -81,7 +81,7 @@ impl<P: Plane> FallbackPlane<P> {
         }
     }
 
-    /// Gives the proxy its share of the newest routes.
+    /// Sends the built-in proxy those of the newest routes that it has to serve or keep track of.
     async fn send_routes(&mut self) -> NextCheck {
         let view = self.view.clone()?;
         let predecessor = self.predecessor_rx.borrow_and_update().clone();
@@ -187,8 +187,8 @@ pub fn delay_routes_until_builtin_applies(
             source.views_rx.changed().await.ok()?;
             let view = source.views_rx.borrow_and_update().clone();
             let before = views_tx.borrow().routes.clone();
-            // Hold back the first view too, as an earlier agent's proxy may still have the ports
-            // bound.
+            // Hold back the very first routes too, as an earlier agent's built-in proxy may still
+            // have the ports bound.
             let is_first = before.number == 0 && view.routes.number != 0;
             let takes_port = has_new_redirection(&before, &view.routes);
             if is_first || takes_port {
@@ -217,8 +217,8 @@ pub fn delay_routes_until_builtin_applies(
     (planes, forward)
 }
 
-/// Whether `new` redirects a TCP port that HAProxy or Envoy may serve. Before the first routes, it
-/// may serve any port.
+/// Whether `new` redirects a TCP port to the built-in proxy that HAProxy or Envoy may have been
+/// serving under `old`. If `old` is from before the first routes, that may be any port.
 fn has_new_redirection(old: &Routes, new: &Routes) -> bool {
     let was_direct = |port| {
         old.by_port

@@ -31,11 +31,12 @@ const PORT_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum size of a configuration file, in bytes.
 const CONFIG_BYTES_MAX: u64 = 64 << 20;
 
-/// Soft-stops leftover HAProxy processes, and blocks until their ports are free. Their connections
-/// continue. With `is_used`, the HAProxy of `config` is kept.
+/// Soft-stops leftover HAProxy processes, and blocks until their ports are free. Their open
+/// connections continue. If `is_used` is set, this agent uses HAProxy itself, and the process that
+/// belongs to `config` keeps running.
 pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr) {
-    // Unlike `ns/net`, this file is visible for the processes of other users. Each namespace has
-    // its own inode.
+    // Identify a process's network namespace by the inode of its `net/dev` file, which differs for
+    // each namespace. Unlike `ns/net`, that file is also visible for other users' processes.
     let namespace = |pid: Pid| Some(fs::metadata(format!("/proc/{pid}/net/dev")).ok()?.ino());
     let own_namespace = namespace(rustix::process::getpid());
     let used = HaproxyProcess::new(config.clone());
@@ -53,7 +54,8 @@ pub(super) fn stop_leftovers(config: &HaproxyConfig, is_used: bool, bind: IpAddr
         if command.any(|name| name.ends_with("haproxy-api")) {
             return;
         }
-        // A configured reload command may control any HAProxy but that of runtime mode.
+        // With a custom reload command, the agent cannot tell which HAProxy the command controls.
+        // Assume that it may be any HAProxy that was not started in runtime mode.
         let is_reloaded = used.config.reload_command.is_some()
             && option_path(&arguments, "-f") != Some(Path::new(RUNTIME_CONFIG_FILE));
         if !(is_used && (is_reloaded || used.pids().contains(&pid))) {

@@ -52,7 +52,8 @@ pub struct LegacyRules {
 }
 
 impl LegacyRules {
-    /// Returns `None` if there is no such table, or no privilege to read it.
+    /// Looks for the legacy NAT table. Returns `None` if it does not exist, or this process may not
+    /// read it.
     pub fn find(gossip_port: u16) -> Option<Self> {
         let live = read_elements(
             &mut NftConnection::open().ok()?,
@@ -133,11 +134,11 @@ fn disable_nat_in_table(table: &str) -> Result<(), NftError> {
     nft.commit(batch)
 }
 
-/// Deletes the table's conntrack entries that are closed or lead to `dead` endpoints. Returns
-/// whether the table had any connection.
+/// Deletes the conntrack entries that depend on the legacy NAT table and are closed or lead to
+/// `dead` endpoints. Returns whether any entry depended on the table.
 ///
-/// A direct connection gets its source port rewritten if it collides with a translated one, even a
-/// closed one. It then needs the table as well.
+/// Even a direct connection to an endpoint can depend on the table. The kernel rewrites its source
+/// port if it collides with a translated connection, even a closed one.
 fn prune_conntrack_entries(
     all: &BTreeSet<ServiceEndpoint>,
     dead: &BTreeSet<ServiceEndpoint>,

@@ -57,13 +57,15 @@ use proxy::plane::{PlaneRunner, PreviousProxy, Report};
 /// How long to wait for the data plane to serve the first routes. Afterwards the agent counts as
 /// ready anyway; the data plane has logged its error by then.
 const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long two data planes both serve a port, so that the old one can accept its last clients, and
-/// the new one can start the listeners that it has confirmed.
+/// How long the old and the new data plane both serve a port during a handover. The old one accepts
+/// its last clients meanwhile. The new one gets time to start listeners that it has already
+/// reported as ready.
 const PORT_HANDOVER_OVERLAP: Duration = Duration::from_millis(250);
 /// Interval of the attempts to detach BPF programs.
 const BPF_DETACH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The takeover from an earlier agent's data planes by those of this agent.
+/// Moves the service ports from an earlier agent's data planes to this agent's data planes at
+/// startup.
 #[derive(Debug)]
 pub struct Takeover {
     /// Data planes of this agent.
@@ -78,7 +80,8 @@ pub struct Takeover {
     pub haproxy: HaproxyConfig,
     /// Publishes the state of the previous agent's proxy to the [`FallbackPlane`].
     pub predecessor_tx: watch::Sender<PreviousProxy>,
-    /// Cancelled when the new data planes serve.
+    /// Cancelled to signal that this agent's data planes serve their first routes, or that the wait
+    /// for them has ended.
     pub ready: CancellationToken,
 }
 
@@ -109,7 +112,7 @@ impl Takeover {
                 .is_some_and(|served| served.is_absent);
             report.serves_routes_version(first) || is_absent || report.error.is_some()
         };
-        // Continue after a timeout too, since the agent itself works.
+        // Continue even if a data plane is not ready in time, since the rest of the agent works.
         let _ = timeout(FIRST_ROUTES_TIMEOUT, reports.wait_for_all(is_settled)).await;
         if !needs_numbers {
             self.stop_leftover_haproxy();

@@ -19,7 +19,8 @@ use sys::lock;
 use tokio::{sync::mpsc, time::timeout};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of replies that wait for the next reading because they came late.
+/// Maximum number of late replies to queue. A reply that arrives after its timeout is added to the
+/// next reading.
 const LATE_REPLIES_MAX: usize = 8;
 
 /// Reads the call counters of a worker process over its control connection.

@@ -44,7 +44,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before an exited worker is replaced; doubles each time up to [`RESTART_DELAY_MAX`].
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(50);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
-/// Time for a worker to exit after the drain deadline of its connections.
+/// Extra time that a worker gets to exit, after the deadline for draining its connections has
+/// passed.
 const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of bytes of a failed worker's stderr to include in the error.
 const STDERR_BYTES_MAX: u64 = 4096;
@@ -93,7 +94,7 @@ pub struct WorkerPlane {
     settings: Settings,
     /// Writes one of the worker's log lines to the agent's log.
     write_log: fn(&str),
-    /// Ends the wait for a worker that does not respond.
+    /// Cancelled when the agent shuts down. It interrupts any wait for an unresponsive worker.
     shutdown: CancellationToken,
     state: ProxyState,
     view: Option<Arc<View>>,
@@ -192,12 +193,14 @@ impl Plane for WorkerPlane {
                         }
                     }
                     Some(has_host_network) = connection.requests_rx.recv() => {
-                        // A write is not cancel safe, so the next check sends the request.
+                        // Writing to the worker is not cancel safe, so it cannot be done here.
+                        // Store the request, and ask for an immediate check, which sends it.
                         connection.request = Some(ToWorker::TakeCalls { has_host_network });
                         return Some(Instant::now().into());
                     }
                 }
-                // The sender of the status is gone, so the receiving task has ended.
+                // The status channel has closed, so the task that receives the worker's messages
+                // has ended. Fetch its error.
                 let error = (&mut connection.receiver).await;
                 self.disconnect(&error.unwrap_or_else(io::Error::from))
             }
@@ -305,8 +308,8 @@ impl WorkerPlane {
     }
 }
 
-/// Finds the worker of an earlier agent, and returns its open ports. Stops it instead unless
-/// `is_needed`.
+/// Finds the worker process that an earlier agent left running, and returns its open ports. If
+/// `is_needed` is false, stops that worker instead.
 pub async fn find_predecessor(gossip_port: u16, is_needed: bool) -> PreviousProxy {
     if !is_needed {
         stop_previous_worker(gossip_port).await;
@@ -380,8 +383,9 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
             let mut stream = UnixStream::from_std(stream)?;
             let hello = receive_hello(&mut stream).await?;
             if hello.knows_programs {
-                // The worker may still have the privileges of an earlier agent that used the BPF
-                // programs, so let it detach them if this agent cannot.
+                // If this agent lacks the privileges to detach BPF programs, ask the worker to do
+                // it. The worker may still have the privileges of the earlier agent that used the
+                // programs.
                 let message = if settings.can_detach {
                     ToWorker::KeepPrograms
                 } else {
@@ -476,8 +480,8 @@ async fn start_worker(
         let mut stderr = stderr.take(STDERR_BYTES_MAX);
         let outcome = timeout(START_TIMEOUT, stderr.read_to_string(&mut error_output)).await;
         if outcome.is_err() {
-            // Never kill a successor: it may be about to receive the ports, which would close with
-            // it.
+            // Kill only a fresh worker. A successor may be about to receive the previous worker's
+            // listening sockets, and killing it would close those ports.
             if matches!(role, WorkerRole::Fresh) {
                 child.kill().await?;
             }

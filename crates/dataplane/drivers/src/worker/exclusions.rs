@@ -35,15 +35,16 @@ use proxy::builtin::TunnelAcceptor;
 /// Interval between attempts to open or connect to the socket, and between checks for expired
 /// invitations.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the previous worker may still hold the socket. After that, another process is assumed
-/// to have taken its name.
+/// How long after this worker's start the previous worker may still hold the exclusions socket. If
+/// binding it still fails after that, an unrelated process is assumed to have taken its name.
 const SOCKET_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 fn socket_name(gossip_port: u16) -> String {
     format!("sidecar-exclusions-{gossip_port}")
 }
 
-/// Runs in a replaced worker: applies the exclusions sent by all later workers, for ever.
+/// Runs forever in a replaced worker. Receives the expelled hosts and expired guests from whichever
+/// worker is current, and revokes their tunnel access.
 pub(super) async fn receive_exclusions(gossip_port: u16, acceptor: TunnelAcceptor) {
     loop {
         let stream = socket::connect(&socket_name(gossip_port)).ok();
@@ -85,7 +86,8 @@ pub(super) fn enforce_on_replaced_workers(
                     gossip_port,
                     peer_ports: match excluded {
                         ExcludedPeer::Host => peer_ports.clone(),
-                        // Tunnels are never opened to a guest, so no outgoing port matters.
+                        // Guests always connect to this host, never the reverse, so there are no
+                        // outgoing tunnels to look for.
                         ExcludedPeer::Guest => BTreeSet::new(),
                     },
                     can_notify: listener.is_some() || started.elapsed() < SOCKET_GRACE_PERIOD,
@@ -162,7 +164,7 @@ enum ExcludedPeer {
 }
 
 /// The tunnel peers that earlier workers may have admitted: all hosts that were not expelled, and
-/// the guests (invited non-member machines) that had a valid invitation then. Pure.
+/// the guests (invited non-member machines) whose invitation was valid at the handover. No I/O.
 #[derive(Debug)]
 struct AdmittedPeers(TunnelTrust);
 
@@ -205,7 +207,8 @@ impl AdmittedPeers {
 #[derive(Debug)]
 struct OldWorkerScan {
     gossip_port: u16,
-    /// Remote ports that identify the relevant outgoing tunnels.
+    /// Ports on which other hosts accept tunnels. A connection to one of them counts as an outgoing
+    /// tunnel.
     peer_ports: BTreeSet<u16>,
     /// Whether replaced workers that support exclusions can connect to this one.
     can_notify: bool,

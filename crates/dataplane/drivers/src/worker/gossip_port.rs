@@ -40,12 +40,14 @@ use tracing::debug;
 use super::socket;
 use net::linux::unix_socket::{receive_descriptors, send_descriptors};
 
-/// Time for which a worker without an agent accepts tunnels. Other hosts have declared this one
-/// dead by then.
+/// How long a worker keeps accepting tunnels on the gossip port after its agent has exited. By the
+/// end of this time, other hosts have declared this host dead.
 const LISTENER_HOLD_TIME: Duration = Duration::from_secs(120);
-/// Time for a worker to respond, and to start.
+/// How long the agent waits for a worker's message, and how long an accepted tunnel waits for a
+/// worker to start.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Backoff between attempts to reach a worker, to open its socket, or to accept.
+/// First and maximum backoff between attempts to connect to the worker, to open the worker's
+/// socket, or to accept a connection.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(200);
 
@@ -85,7 +87,8 @@ impl GossipPort {
     /// Takes the port back from a running worker. Returns the listener, if the worker had it.
     pub async fn reclaim_from_worker(address: SocketAddr) -> (Self, Option<StdTcpListener>) {
         let connection = match StdTcpListener::bind(address).map(drop) {
-            // The port is free, so skip the worker: if it hung, it would delay the start.
+            // The port is free, so no worker holds it. Do not contact the worker, because a hung
+            // one would delay the agent's start.
             Ok(()) => None,
             Err(_) => connect(address.port()).await.ok(),
         };
@@ -151,11 +154,12 @@ impl GossipPort {
         }
     }
 
-    /// Connects to the worker if it needs anything, shares or withdraws the listener, and passes
-    /// the keys and a tunnel.
+    /// Brings the worker up to date: shares or withdraws the gossip port's listener, and passes on
+    /// new tunnel keys and the accepted `tunnel`, if any. Connects to the worker first if there is
+    /// anything to send.
     ///
     /// # Errors
-    /// Returns the time of the next attempt.
+    /// If the worker cannot be reached. The error is the time at which to retry.
     async fn update_worker(
         &mut self,
         listener: &StdTcpListener,
@@ -173,8 +177,9 @@ impl GossipPort {
                 if let Some(retry) = self.retries.pending_deadline() {
                     return Err(retry);
                 }
-                // A worker closes the listener whenever an agent connects, and this may be another
-                // worker.
+                // Send everything again on a new connection. A worker closes its copy of the
+                // listener whenever an agent connects, and this may be a different worker, which
+                // lacks the keys.
                 self.is_shared = false;
                 self.sent_keys.clear();
                 match connect(self.port).await {
@@ -194,7 +199,8 @@ impl GossipPort {
         Ok(())
     }
 
-    /// Sends the messages that are due.
+    /// Sends the worker any change in the sharing of the listener, any new tunnel keys, and
+    /// `tunnel`.
     async fn send_updates(
         &self,
         worker: &UnixStream,
@@ -270,7 +276,8 @@ pub(super) async fn serve(port: u16, acceptor: TunnelAcceptor, set_keys: impl Fn
             agent = socket::accept_trusted(&entrance, &mut failure) => agent,
             Some(()) = accept_tunnels(&mut listener, &acceptor) => continue,
         };
-        // Only one agent runs at a time, and its connection ends with it.
+        // Serving one agent at a time is enough: only one agent runs at a time, and its connection
+        // closes when it exits.
         if let Err(error) = serve_agent(&agent, &mut listener, &acceptor, &set_keys).await {
             debug!(%error, "no agent accepts tunnels");
         }
@@ -292,7 +299,8 @@ async fn serve_agent(
     loop {
         match receive(agent).await? {
             (byte, Some(tunnel)) if byte == GossipPortMessage::Tunnel as u8 => {
-                // While this waits, further tunnels queue in the socket, and then in the agent.
+                // While `accept` waits, further tunnels queue up in the Unix socket, and once that
+                // is full, in the agent.
                 if let Ok(tunnel) = TcpStream::from_std(tunnel.into()) {
                     acceptor.accept(tunnel).await;
                 }

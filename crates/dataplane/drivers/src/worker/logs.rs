@@ -33,7 +33,7 @@ impl LogQueue {
 }
 
 impl io::Write for LogQueue {
-    /// Queues one event, as the formatter writes one event at a time.
+    /// Queues `bytes` as one log line. The log formatter writes each event with a single call.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut lines = sys::lock(&self.lines);
         if lines.len() == QUEUED_LINES_MAX {

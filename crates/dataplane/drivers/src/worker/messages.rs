@@ -26,7 +26,8 @@ use routes::{
     NamedServices, PortKey, PortMap, PortPlacement, Route, Routes, ScrapeTargets, Tunnels,
 };
 
-/// Maximum length of a frame: all 65,535 ports with a dozen endpoints each.
+/// Maximum length of a frame, in bytes. It is enough for routes for all 65,535 ports with a dozen
+/// endpoints each.
 pub(super) const FRAME_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Messages from the agent.
@@ -38,7 +39,8 @@ pub(super) enum ToWorker {
     Stop,
     /// Send the listening sockets to the sender of this message.
     HandOver,
-    /// Leave the kernel's BPF programs to the agent when the ports are handed over.
+    /// Do not detach the kernel's BPF programs when handing over the ports, because this agent
+    /// manages them.
     KeepPrograms,
     /// Detach the kernel's BPF programs, which this agent cannot do itself.
     DetachPrograms,
@@ -55,8 +57,8 @@ pub(super) enum FromWorker {
     Status(StatusChange),
     /// One log line, with its line end.
     Log(String),
-    /// State for the new worker. The sockets follow, the control socket first: see
-    /// [`super::handover`].
+    /// The old worker's state for its successor. After this message it sends its control socket and
+    /// then its listening sockets: see [`super::handover`].
     HandOver(HandoverState),
     /// Reply to [`ToWorker::TakeCalls`].
     Calls(CallSample),
@@ -87,17 +89,18 @@ fn list_vacant_ports(routes: &Routes) -> VacantPorts {
 pub(super) struct HandoverState {
     pub(super) routes: BTreeMap<u16, Arc<Route>>,
     pub(super) host: Option<IpAddr>,
-    /// ServicePorts of the sockets that follow, in the same order.
+    /// The ServicePort of each TCP listening socket that is sent after this message, in the order
+    /// in which they are sent.
     pub(super) ports: Vec<u16>,
     pub(super) udp_routes: BTreeMap<u16, Arc<Route>>,
-    /// ServicePorts of the UDP sockets, which follow the sockets of `ports`.
+    /// The ServicePort of each UDP socket. These sockets are sent after the TCP sockets in `ports`.
     pub(super) udp_ports: Vec<u16>,
     /// ServicePorts of the redirected UDP sockets, which come last. Workers of earlier releases
     /// close them.
     pub(super) redirected_udp_ports: Vec<u16>,
     pub(super) vacant: VacantPorts,
-    /// The private TCP and UDP routes. The maps above contain them without tunnels, for workers of
-    /// older versions.
+    /// The private TCP and UDP routes, complete with their tunnels. `routes` and `udp_routes`
+    /// contain only versions without tunnels, which older workers understand.
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) named: Arc<NamedServices>,

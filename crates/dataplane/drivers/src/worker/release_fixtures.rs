@@ -13,14 +13,15 @@ use super::{
     messages::{FromWorker, ToWorker},
 };
 
-/// Messages of a released version.
+/// The recorded worker protocol messages of one released version.
 pub(super) struct Version {
     pub(super) name: String,
-    /// Messages of its proxy to the next agent; the last one hands over the ports.
+    /// Messages that this release's worker sent to the next agent. The last one hands over the
+    /// ports.
     pub(super) from_proxy: Vec<Value>,
-    /// Number of sockets that follow.
+    /// Number of sockets that the worker sent after its handover message.
     pub(super) sockets: usize,
-    /// Messages of its agent to a proxy of another version.
+    /// Messages that this release's agent sent to a worker of another version.
     to_proxy: Vec<Value>,
 }
 

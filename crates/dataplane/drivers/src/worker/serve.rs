@@ -65,8 +65,8 @@ pub fn run(
     takes_over: bool,
     start_logging: fn(Level, LogFormat, LogQueue),
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    // A new session keeps out signals for the terminal or the process group of the agent. The call
-    // fails if this process already leads a session.
+    // Start a new session, so that signals for the agent's terminal or process group do not reach
+    // the worker. The call fails harmlessly if this process already leads a session.
     let _ = rustix::process::setsid();
     // Executed as `/proc/self/exe`, the process would be named `exe`.
     rustix::thread::set_name(c"sidecar")?;
@@ -295,8 +295,9 @@ impl Worker {
         self.end.cancel();
         // If the data plane has just stopped, there are no listeners to hand over.
         let listeners = self.listeners_rx.await.unwrap_or_default();
-        // Subscribe to the next worker's list of excluded tunnel peers only now. Earlier, the data
-        // plane's last route update could have overwritten that list.
+        // Start receiving the list of excluded tunnel peers from the next worker only now that the
+        // data plane has stopped. Before that, one of its route updates could have overwritten the
+        // list.
         sys::task::spawn(exclusions::receive_exclusions(
             self.session.gossip_port,
             self.acceptor,
@@ -308,7 +309,8 @@ impl Worker {
             if let Err(error) = handover::send_state(&stream, control.as_fd(), &listeners, state) {
                 warn!(%error, "the new proxy did not take over the ports");
             }
-            // From now on only the new worker may keep these open.
+            // Close this worker's copies of the sockets, so that only the new worker keeps them
+            // open.
             drop((control, listeners));
             handover::wait_until_successor_serves(&stream);
             self.successor_serving.cancel();
@@ -349,8 +351,8 @@ impl AgentSession {
         let (mut from, mut to) = stream.into_split();
         let hello = FromWorker::Hello(self.hello.clone());
         write(&mut to, &hello).await.ok()?;
-        // Complete a partly sent frame before the end, since the handover may follow on the same
-        // stream.
+        // Stop `send_updates` with a token instead of dropping it, so that it completes a partly
+        // sent frame. The handover may follow on the same stream.
         let end = CancellationToken::new();
         // Discard the calls counted before this agent connected, which would look like a spike.
         self.meters.take_sample(false);
@@ -362,8 +364,8 @@ impl AgentSession {
         let (wants_handover, ()) =
             tokio::join!(commands, self.send_updates(&mut to, calls_rx, &end));
         let stream = from.reunite(to).ok().filter(|_| wants_handover)?;
-        // Abort the handover if the new worker exited while this one was frozen, as the ports would
-        // then close.
+        // The new worker may have exited since its request, for example while this process was
+        // frozen. Abort the handover then, because the ports would close with nobody to take them.
         let has_ended = matches!(
             rustix::net::recv(&stream, &mut [0], RecvFlags::DONTWAIT),
             Ok((0, _))
@@ -408,7 +410,8 @@ impl AgentSession {
                     return true;
                 }
                 Err(error) => {
-                    // Only the next agent can print this line.
+                    // No agent is connected now, so this line stays in the log queue until the next
+                    // agent prints it.
                     info!(reason = %error, "the previous agent disconnected; the proxy kept its routes");
                     return false;
                 }

@@ -90,7 +90,7 @@ pub(super) fn into_tokio_listener(socket: OwnedFd) -> io::Result<tokio::net::Uni
     tokio::net::UnixListener::from_std(socket)
 }
 
-/// Waits for a connection of a trusted user. Cancel safe.
+/// Accepts the next connection from a process that runs as this user or as root. Cancel safe.
 pub(super) async fn accept_trusted(
     listener: &tokio::net::UnixListener,
     failure: &mut RepeatedFailure,

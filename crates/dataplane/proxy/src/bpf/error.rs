@@ -19,11 +19,11 @@ use rustix::{
 /// Reason why the kernel data plane cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
-    /// The bind address is not reserved for services.
+    /// The bind address is a wildcard or loopback address, rather than one dedicated to services.
     #[error("unsupported bind address: {0}")]
     Bind(&'static str),
-    /// The agent has its own network namespace, so its BPF programs would also translate the
-    /// connections of other hosts on this machine.
+    /// The agent runs in a network namespace other than the machine's initial one. Its BPF programs
+    /// would also redirect the connections of other namespaces on this machine.
     #[error("the agent has a network namespace of its own")]
     Namespace,
     /// No cgroup v2 hierarchy is mounted.

@@ -9,8 +9,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub use self::error::{KernelError, memlock_limit_kib};
 
-/// Raises `RLIMIT_MEMLOCK`, which BPF maps count against before Linux 5.11. Exceeding the hard
-/// limit needs a privilege.
+/// Raises `RLIMIT_MEMLOCK`, which BPF maps count against before Linux 5.11. It is raised to the
+/// hard limit, and then to unlimited if this process has the privilege.
 pub fn raise_memlock_limit() {
     for maximum in [getrlimit(Resource::Memlock).maximum, None] {
         let current = maximum;

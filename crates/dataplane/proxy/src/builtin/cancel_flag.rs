@@ -22,7 +22,7 @@ pub(super) struct CancelFlag {
 
 impl CancelFlag {
     pub(super) fn cancel(&self) {
-        // Stored before the waiting tasks wake up, since they check it.
+        // Set the flag before waking the waiting tasks, since they check it.
         self.is_cancelled.store(true, Release);
         self.token.cancel();
     }

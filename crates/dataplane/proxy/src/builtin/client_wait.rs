@@ -1,12 +1,12 @@
-//! Decides how long a client waits, in any mode, while no instance can serve it.
+//! Decides how long a client waits, in any proxy mode, while no instance can serve it.
 //!
-//! | a client waits | for | at most |
+//! | where | what the client waits for | at most |
 //! |---|---|---|
-//! | at a stand-in, before it is accepted | a service that is down | 30 s, `ACCEPT_WAIT_MAX` |
-//! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has ended | 1 s, [`ROUTE_UPDATE_WAIT`] |
+//! | at a stand-in, before it is accepted | a service that is down to come up | 30 s, `ACCEPT_WAIT_MAX` |
+//! | at a stand-in, once, when no endpoint is left | the routes to show that the instance has exited | 1 s, [`ROUTE_UPDATE_WAIT`] |
 //! | after that | the next instance, if one is expected | 60 s, [`INSTANCE_WAIT_MAX`] |
-//! | at any port, if no other endpoint can serve it as well | a host that does not answer | 20 s, [`HOST_WAIT_MAX`] |
-//! | within that time, if the service has a primary | the roles after the host's return | 3 s, see [`super::upstream::reachability`] |
+//! | at any port, if no other endpoint is as suitable | an unresponsive host to return | 20 s, [`HOST_WAIT_MAX`] |
+//! | within that time, if the service has a primary | the primary and standby roles to settle after the host's return | 3 s, see [`super::upstream::silence`] |
 //!
 //! After each wait, the client tries all endpoints of the current routes again. It thus reaches the
 //! old endpoint if that is back, or else its replacement. The time limit for an unresponsive host
@@ -29,16 +29,17 @@ use super::balance::SelectedEndpoint;
 /// because it is being deployed or moved.
 #[cfg(target_os = "linux")]
 pub(super) const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Time that the routes need to show that an instance which refuses connections has exited.
+/// How long a client waits, after an instance has refused its connection, for a route update that
+/// shows that the instance has exited.
 const ROUTE_UPDATE_WAIT: Duration = Duration::from_secs(1);
-/// Maximum time that a client waits for a new instance of its service. An instance may take
-/// arbitrarily long to start.
+/// Maximum time that a client waits for a new instance of its service. A limit is needed because an
+/// instance may take arbitrarily long to start.
 const INSTANCE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Maximum wait for an unresponsive host: the time gossip needs to declare it dead, plus the time
 /// for which the routes keep its instances afterwards.
 const HOST_WAIT_MAX: Duration = Duration::from_secs(10).saturating_add(SILENCE_GRACE);
-/// Delay between attempts to reach an unresponsive host. An attempt fails immediately while there
-/// is no route to the host.
+/// Delay between attempts to reach an unresponsive host. Without it the client would spin, because
+/// an attempt fails immediately while there is no network route to the host.
 const HOST_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Whether a client that has reached no instance can expect one by waiting. Set only for the ports
@@ -138,8 +139,9 @@ impl ClientWait {
             .reachability
             .record_outage(upstream.last_contact(), now);
         let wait_start = *self.host_wait_start.get_or_insert(now);
-        // Time since the outage began counts too, so that a persistent fault does not delay every
-        // client.
+        // Measure the limit from the start of the outage if that is earlier than this client's
+        // wait. During a long outage, new clients then fail at once instead of each waiting in
+        // turn.
         if now < outage_start.min(wait_start) + HOST_WAIT_MAX {
             RetryDecision::RetryAfterPause
         } else {
@@ -149,8 +151,8 @@ impl ClientWait {
 }
 
 impl RetryDecision {
-    /// Waits as decided, watching the port's availability in `outlook_tx`. Returns whether the
-    /// client should start its attempts over.
+    /// Performs the wait that this decision calls for, watching the port's
+    /// [`InstanceAvailability`]. Returns whether the client should start its attempts over.
     pub(super) async fn wait(self, outlook_tx: &watch::Sender<InstanceAvailability>) -> bool {
         match self {
             Self::RetryAfterPause => {

@@ -22,9 +22,9 @@ use tokio_util::sync::CancellationToken;
 use super::upstream::Upstream;
 use crate::lock;
 
-/// Time that an HTTP request may take to finish after its instance has changed its address. New
-/// requests already go to the new address. The delay keeps a DNS name with rotating addresses from
-/// failing requests when it first changes.
+/// How long an HTTP request in flight may continue after its instance has changed its address. New
+/// requests already go to the new address. Without this delay, requests would fail when a DNS name
+/// with rotating addresses first returns another one.
 const OLD_ADDRESS_REQUEST_GRACE: Duration = Duration::from_secs(15);
 
 /// The signals that close open connections to a failed instance, to an instance's former address,
@@ -64,8 +64,8 @@ impl CloseSignals {
         if ended.is_empty() {
             return;
         }
-        // An instance that is still routed has only lost its `OnUnhealthy` label, so its
-        // connections stay open.
+        // If an instance is still in the routes, it has not failed: its signal was dropped only
+        // because it no longer has the `OnUnhealthy` label. Its connections stay open.
         let routed = routes.routed_tokens();
         for (_, signal) in ended.iter().filter(|(token, _)| !routed.contains(token)) {
             signal.cancel();
@@ -113,8 +113,9 @@ impl CloseSignals {
     /// Completes when the instance identified by `token` no longer has the IP address of
     /// `upstream`, but at the earliest `grace` after that endpoint has left the routes.
     async fn wait_for_address_change(&self, token: u64, upstream: &Upstream, grace: Duration) {
-        // First wait until the endpoint has left the routes. The instance may have left the address
-        // only for another of its ports, or may have returned to it.
+        // First wait until this endpoint has left the routes. An entry in the former addresses is
+        // not enough: it may concern only another port of the instance, or the instance may have
+        // returned to the address.
         upstream.retired.cancelled().await;
         tokio::time::sleep(grace).await;
         let address = (token, upstream.destination.instance_address().ip());

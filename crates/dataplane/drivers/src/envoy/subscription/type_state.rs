@@ -14,7 +14,8 @@ use sys::backoff::Backoff;
 /// in use. It doubles from the first value up to the maximum.
 pub(super) const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(30);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(600);
-/// Maximum number of resources named in an error message that are retried one by one.
+/// If a NACK's error message names at most this many resources, each of them is retried in a
+/// response of its own. If it names more, they are retried together.
 const SINGLE_RETRIES_MAX: usize = 16;
 
 /// A resource name with its new content, or `None` if the resource is removed.
@@ -55,12 +56,13 @@ pub(super) struct RejectedResource {
 pub(super) struct ResourceTypeState {
     kind: ResourceType,
     pub(super) is_subscribed: bool,
-    /// [`Request::version`] of the first request.
+    /// The [`Request::version`] that the client reported in its first request on this stream. It
+    /// reveals which sidecar release configured the client before.
     pub(super) first_version: String,
     wildcard: bool,
     had_names: bool,
-    /// Names that the client subscribes to explicitly, so that it must learn if there is no such
-    /// resource.
+    /// Names that the client subscribes to explicitly, as opposed to by wildcard. The client must
+    /// be told if one of these resources does not exist.
     pub(super) names: BTreeSet<Arc<str>>,
     pub(super) client: BTreeMap<Arc<str>, ClientResourceState>,
     /// Names in a rejected response. The client may have applied some of them nevertheless.
@@ -104,7 +106,8 @@ impl ResourceTypeState {
         self.client_has(name) || self.uncertain.contains(name) || self.is_pending(name, true)
     }
 
-    /// Whether the client certainly has the resource, regardless of the responses that it has read.
+    /// Whether the client has the resource and will keep it, because no outstanding response
+    /// removes it.
     pub(super) fn client_surely_has(&self, name: &str) -> bool {
         self.client_has(name) && !self.is_pending(name, false)
     }
@@ -128,13 +131,14 @@ impl ResourceTypeState {
             .map(|refused| refused.rejection.clone())
     }
 
-    /// Whether a name has waited for another resource type for the maximum time.
+    /// Whether the resource has been held back for its dependencies for at least
+    /// `DEPENDENCY_WAIT_MAX`.
     pub(super) fn is_overdue(&self, name: &str, now: Instant) -> bool {
         let since = self.waiting.get(name);
         since.is_some_and(|since| now.duration_since(*since) >= DEPENDENCY_WAIT_MAX)
     }
 
-    /// Times at which a response may become due without another event.
+    /// Returns the times at which a held-back or rejected resource is due to be sent.
     pub(super) fn deadlines(&self) -> impl Iterator<Item = Instant> {
         let waits = self
             .waiting
@@ -238,7 +242,8 @@ impl ResourceTypeState {
         self.wildcard != was_wildcard
     }
 
-    /// Forgets the unsubscribed names, whose resources the client drops by itself.
+    /// Drops the state of resources that the client has unsubscribed from. They need no removal
+    /// message, because the client deletes them by itself.
     fn forget_unwanted(&mut self) {
         if self.wildcard {
             return;
@@ -277,8 +282,9 @@ impl ResourceTypeState {
         freed
     }
 
-    /// Records rejected changes. A resource that was sent alone is the rejected one. Otherwise the
-    /// response is split and its parts are sent separately.
+    /// Records that the client rejected a response. If the response added or updated only one
+    /// resource, that resource is marked as rejected. Otherwise the changes are resent in smaller
+    /// batches to find the faulty one.
     pub(super) fn record_nack(
         &mut self,
         changes: Vec<ResourceChange>,
@@ -288,8 +294,9 @@ impl ResourceTypeState {
         let (sets, removals): (Vec<_>, Vec<_>) = changes
             .into_iter()
             .partition(|(_, resource)| resource.is_some());
-        // It is unknown whether the client applied the removals. Repeat them, which does no harm,
-        // unless the response had no other changes: the client would reject it forever.
+        // It is unknown whether the client applied the removals, so send them again, which does no
+        // harm. The exception is a response with only removals: the client would reject that one
+        // forever, so treat the removals as done.
         for (name, _) in removals {
             if sets.is_empty() {
                 self.uncertain.remove(&name);
@@ -360,7 +367,8 @@ impl ResourceTypeState {
     }
 }
 
-/// Whether an error message names a resource. This only affects the order of the retries.
+/// Whether Envoy's error message contains the resource name. The result only affects the order in
+/// which rejected changes are retried.
 fn mentions_resource(message: &str, name: &str) -> bool {
     message.match_indices(name).any(|(at, _)| {
         let before = message[..at].chars().next_back();

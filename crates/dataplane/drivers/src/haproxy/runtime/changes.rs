@@ -15,7 +15,7 @@ const PLANNING_ROUNDS_MAX: usize = 4;
 /// Maximum number of changed pools that are read back one by one. With more, the whole state is
 /// read.
 const PER_POOL_QUERIES_MAX: usize = 8;
-/// Maximum number of attempts to delete a server per check.
+/// Maximum number of server deletions that one reconciliation attempts.
 const DELETIONS_PER_CHECK_MAX: usize = 500;
 
 /// Sends commands until HAProxy reaches the desired state, beginning with those of `plan`. Returns

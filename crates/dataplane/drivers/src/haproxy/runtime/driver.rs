@@ -46,7 +46,8 @@ const WORKER_OVERLAP_MAX: Duration = Duration::from_secs(2);
 /// Minimum interval between planned reloads. It doubles with each failed reload, up to the maximum.
 const RELOAD_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const RELOAD_BACKOFF_MAX: Duration = Duration::from_secs(64);
-/// Minimum interval between starts. It doubles with each start in a row, up to the maximum.
+/// Minimum interval between two starts of HAProxy. It doubles with each consecutive start, up to
+/// `START_BACKOFF_MAX`.
 const START_BACKOFF_MIN: Duration = Duration::from_millis(250);
 const START_BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// Maximum number of starts and reloads in one reconciliation.
@@ -71,7 +72,7 @@ pub(in crate::haproxy) struct RuntimeMode {
     /// agent has seen one.
     layout: Option<Layout>,
     pub(in crate::haproxy) ports: OpenPorts,
-    /// Worker replaced by the latest reload, with the time.
+    /// PID of the HAProxy worker that the latest reload replaced, and the time of that reload.
     replaced: Option<(u32, Instant)>,
     /// Whether the files from which HAProxy would restart lag behind its running state.
     is_stale: bool,
@@ -215,7 +216,8 @@ impl RuntimeMode {
             };
             self.unreachable_since = None;
             let worker = state::read_identity(&mut session).await?;
-            // Both workers accept connections for a moment after a reload.
+            // For a moment after a reload, both the old and the new worker accept connections on
+            // the admin socket. Reconnect if the old one has answered.
             let replaced = self.replaced.filter(|(pid, _)| *pid == worker.pid);
             if replaced.is_none_or(|(_, time)| time.elapsed() >= WORKER_OVERLAP_MAX) {
                 return Ok(Some((session, worker)));
@@ -253,9 +255,10 @@ impl RuntimeMode {
         let missing: Vec<u16> = wanted.filter(|port| !layout.listens_on(*port)).collect();
         let has_closed = !lock(&self.ports.closed).is_empty();
         let occupies = has_closed || self.reserved.iter().any(|port| layout.listens_on(*port));
-        // A reload closes idle client connections, so logging is switched off only while HAProxy is
-        // idle. During the reload backoff, a logging change must not delay the confirmation of
-        // routes.
+        // Switching syslog on or off needs a reload. A reload closes idle client connections, so
+        // logging is switched off only while HAProxy has no clients. The switch is also postponed
+        // during the reload backoff, where waiting for it would delay reporting the routes as
+        // served.
         let switches_log = layout.is_silent == haproxy.has_syslog
             && (haproxy.has_syslog || worker.is_idle)
             && self.reloads.pending_deadline().is_none();
@@ -336,7 +339,8 @@ impl RuntimeMode {
         let is_running = process.master_pid().is_some();
         haproxy.status.is_running = Some(is_running);
         match self.starts.pending_deadline() {
-            // Defer, so that the status keeps the error that caused the backoff.
+            // Return `Deferred` rather than a new error, so that the status keeps showing the error
+            // that caused the backoff.
             Some(due) if haproxy.status.trouble.is_some() => {
                 return Err(HaproxyError::Deferred(due));
             }

@@ -28,8 +28,8 @@ use crate::haproxy::{
 
 /// Port of the statistics page, as in Go Sidecar.
 pub(super) const STATISTICS_PORT: u16 = 3212;
-/// Version of the configuration format. A new version makes the agent replace a running
-/// configuration.
+/// Version of the generated HAProxy configuration. Increasing it makes the agent replace the
+/// configuration of a HAProxy that is already running.
 const CONFIG_FORMAT_VERSION: u32 = 3;
 /// The `maxconn` to use if the descriptor limit certainly allows it.
 const CONNECTIONS_MAX: u64 = 16_384;
@@ -156,8 +156,9 @@ impl Layout {
         })
     }
 
-    /// Returns the assumed layout of a HAProxy that an agent started with unknown settings: all
-    /// configured ports and pools, so that none counts as taken by another program.
+    /// Returns the layout to assume for a running HAProxy whose real layout is unknown. It has all
+    /// configured ports and pools, so that none of HAProxy's ports is mistaken for another
+    /// program's.
     pub(super) fn with_all_configured_ports(settings: &LayoutSettings) -> Self {
         Self {
             open: settings.ports.clone(),
@@ -176,7 +177,8 @@ impl Layout {
         self.open.iter().any(|range| range.contains(&port))
     }
 
-    /// Returns the description that only a HAProxy with this layout reports.
+    /// Returns the text for HAProxy's `description` setting. It contains a hash of this layout, so
+    /// the agent can tell which layout a running HAProxy has.
     pub(super) fn description(&self) -> String {
         // Exclude `is_silent`: earlier builds do not know it, and must recognize the layout after a
         // downgrade.
@@ -197,7 +199,8 @@ pub(super) const DESCRIPTION_PREFIX: &str = "sidecar-runtime-";
 /// wildcard.
 pub(crate) fn probe_bind(address: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    // As in HAProxy: closed connections do not block the port.
+    // Set `SO_REUSEADDR` as HAProxy does, so that recently closed connections do not make the port
+    // look taken.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())
 }

@@ -13,7 +13,8 @@ use crate::haproxy::{
     socket::{AdminSession, send_to_master},
 };
 
-/// Timeout for a new worker. With thousands of ports it takes a fraction of a second.
+/// How long to wait for a new HAProxy worker to respond. Even with thousands of ports, it normally
+/// starts in a fraction of a second.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between connection attempts to a HAProxy that is starting.
 pub(super) const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -46,8 +47,8 @@ impl HaproxyProcess {
         old: u32,
         layout: &Layout,
     ) -> Result<(), HaproxyError> {
-        // Look up the master first: it re-executes itself, and briefly has neither a pid file nor a
-        // command line.
+        // Look up the master's PID before the reload. During the reload the master re-executes
+        // itself, and briefly has neither a pid file nor a command line.
         let master = self.master_pid();
         let replaced = UnsignallableWorkers::find(master.as_slice());
         self.reload().await?;
@@ -56,7 +57,7 @@ impl HaproxyProcess {
         Ok(())
     }
 
-    /// Checks that this version can add servers at run time.
+    /// Checks that the installed HAProxy is new enough to add servers at run time.
     pub(super) async fn check_version(&self) -> Result<(), HaproxyError> {
         match self.version().await {
             Some((number, version)) if number < HAPROXY_VERSION_MIN => Err(

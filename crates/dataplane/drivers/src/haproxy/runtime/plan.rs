@@ -21,7 +21,8 @@ use routes::{Endpoint, Route, Routes};
 
 /// Map from ServicePort to pool. HAProxy names it by its path relative to the working directory.
 pub(super) const PORT_MAP_PATH: &str = "current/ports.map";
-/// Maximum length of a server name, in bytes, without the number that makes it unique.
+/// Maximum length of a server name, in bytes, not counting the numeric suffix that is added to
+/// duplicate names.
 const NAME_BYTES_MAX: usize = 120;
 
 /// Traffic mode of a pool.
@@ -197,7 +198,8 @@ pub(super) struct ObservedState {
     /// The entries of HAProxy's port map: the backend names for each ServicePort. A port has more
     /// than one only after manual changes.
     pub(super) ports: BTreeMap<u16, BTreeSet<String>>,
-    /// HAProxy's references to map entries with invalid keys.
+    /// Entries of the port map whose key is not a port number. Each is given by the reference
+    /// (`0x…`) with which `show map` identifies it.
     pub(super) invalid_entries: Vec<String>,
     /// All pools, with their servers.
     pub(super) pools: BTreeMap<Pool, BTreeMap<String, ObservedServer>>,
@@ -222,7 +224,7 @@ pub(super) enum RuntimeCommand {
 }
 
 impl RuntimeCommand {
-    /// Returns the pool of the changed server.
+    /// Returns the pool whose server this command changes; `None` if it changes no server.
     pub(super) fn pool(&self) -> Option<Pool> {
         match self {
             Self::AddServer(pool, ..)
@@ -426,7 +428,8 @@ fn choose_pool<'a>(
     Some(*list.remove(index).0)
 }
 
-/// Finds the server of an endpoint: by its address, and by its name with or without a number.
+/// Finds the HAProxy server that matches `target`. It must have the same address and the same name,
+/// ignoring the numeric suffix that is added to duplicate names.
 fn find_server<'a>(
     servers: &'a BTreeMap<String, ObservedServer>,
     target: &DesiredServer,
@@ -470,8 +473,9 @@ fn add_server(
     }
 }
 
-/// Returns the state that HAProxy reaches once a plan is completed, for its start files. `pools`
-/// are the pools that it will have.
+/// Returns the state that HAProxy would have after all commands for reaching `wanted`. The start
+/// files are rendered from this state. `pools` are the pools that the HAProxy started from them
+/// will have.
 pub(super) fn expected_state(
     observed: &ObservedState,
     wanted: &DesiredBackends,
@@ -497,7 +501,8 @@ pub(super) fn expected_state(
             servers.clone_from(existing);
         }
     }
-    // The first plan may free pools for the second, and the third only deletes servers.
+    // Three rounds are enough: the first may free pools that the second assigns, and the third only
+    // deletes servers.
     for _ in 0..3 {
         let plan = plan_commands(&start, wanted);
         for command in plan.changes.iter().chain(&plan.cleanup) {

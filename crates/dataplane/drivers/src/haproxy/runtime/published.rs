@@ -1,4 +1,5 @@
-//! Ports in HAProxy's ranges that containers of this host publish.
+//! Makes HAProxy release a port that it has bound in advance, when a container on this host needs
+//! to publish that port.
 
 use std::{
     collections::BTreeSet,
@@ -13,14 +14,16 @@ use tokio::sync::{Notify, watch};
 
 use sys::lock;
 
-/// Ports at which HAProxy listens. Clones share them.
+/// The ports on which HAProxy listens, and those that were released to containers. Clones share
+/// this state.
 #[derive(Debug, Clone, Default)]
 pub(in crate::haproxy) struct OpenPorts {
     pub(super) open: Arc<Mutex<Vec<RangeInclusive<u16>>>>,
     /// Ports whose sockets were closed so that a container could publish them. The next HAProxy
     /// process reopens them, unless a container has them.
     pub(super) closed: Arc<Mutex<BTreeSet<u16>>>,
-    /// Notified after a start or reload, during which a container may have been created.
+    /// Notified after HAProxy has started or reloaded. Its ports are then checked again, because a
+    /// container that needs one may have been created meanwhile.
     pub(super) opened: Arc<Notify>,
 }
 

@@ -102,8 +102,9 @@ fn read_layout_in(generation: &Path) -> Option<Layout> {
     serde_json::from_slice(&fs::read(generation.join(LAYOUT_FILE)).ok()?).ok()
 }
 
-/// Returns the layout with this description. After a reload that succeeded too late, HAProxy runs
-/// the files of the other generation.
+/// Returns the stored layout whose description is `description`. Both generation directories are
+/// searched: if a reload succeeded only after the agent had given up on it, HAProxy runs the files
+/// of the inactive generation.
 pub(super) fn find_layout(dir: &Path, description: &str) -> Option<Layout> {
     let generations = [CURRENT_SYMLINK].into_iter().chain(GENERATION_DIRS);
     let mut layouts = generations.filter_map(|generation| read_layout_in(&dir.join(generation)));
@@ -132,8 +133,8 @@ fn render_config(layout: &Layout, state: &ObservedState) -> String {
              http-after-response set-header Access-Control-Allow-Origin \"*\"\n"
         );
     }
-    // WebSocket and database connections and gRPC streams may be idle for long. TCP keep-alive
-    // detects a lost host within 22 s.
+    // WebSocket connections, database connections and gRPC streams may be idle for a long time, so
+    // their timeouts are 24 h. TCP keepalive still detects a lost host within 22 s.
     for (kind, name, mode, timeout) in [
         (PoolKind::Http, "http", "http", "1m"),
         (PoolKind::Grpc, "grpc", "http", "24h"),
@@ -210,7 +211,8 @@ fn render_pools(kind: PoolKind, state: &ObservedState) -> String {
     text
 }
 
-/// Escapes text for HAProxy's double quotes. The settings reject blanks and control characters.
+/// Escapes text for use inside double quotes in HAProxy's configuration. White space and control
+/// characters need no escaping, because the agent rejects settings that contain them.
 fn escape_double_quoted(word: &str) -> String {
     let mut text = String::with_capacity(word.len());
     for character in word.chars() {

@@ -12,7 +12,8 @@ use super::plan::{
 };
 use crate::haproxy::socket::{AdminSession, SocketError};
 
-/// The bit of `srv_admin_state` for maintenance by command.
+/// The bit in HAProxy's `srv_admin_state` column that means that a command has put the server into
+/// maintenance.
 const FORCED_MAINTENANCE_FLAG: u8 = 0x01;
 
 /// Identity of a HAProxy process.
@@ -244,8 +245,8 @@ fn unexpected_response(command: &str, response: &str) -> SocketError {
     SocketError::UnexpectedResponse(command.to_owned(), response_excerpt(response))
 }
 
-/// Beginning of a response, enough to identify it: HAProxy lists all its commands after an unknown
-/// one.
+/// Returns the beginning of a response, for error messages. The whole response can be long: after
+/// an unknown command, HAProxy lists all its commands.
 fn response_excerpt(response: &str) -> String {
     let line = response.lines().next().unwrap_or_default();
     line.chars().take(120).collect()

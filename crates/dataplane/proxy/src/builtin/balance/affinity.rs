@@ -10,7 +10,7 @@ use catalog::StickyMode;
 use memchr::memchr_iter;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Length of a token in the proxy's cookie, in hexadecimal digits.
+/// Number of hexadecimal digits in the instance token that the proxy's sticky-session cookie holds.
 const COOKIE_TOKEN_HEX_DIGITS: usize = 16;
 
 /// The instance that a client should be sent to.
@@ -175,7 +175,7 @@ pub(in crate::builtin) struct RendezvousScore {
 
 impl RendezvousScore {
     pub(in crate::builtin) fn new(key: u64, token: u64, weight: u8) -> Self {
-        // The finaliser of SplitMix64.
+        // Mix the bits with the finaliser of the SplitMix64 generator.
         let mut hash = key ^ token;
         hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -189,7 +189,8 @@ impl RendezvousScore {
     /// share of the keys that is proportional to its weight.
     pub(in crate::builtin) fn exceeds(self, other: Self) -> bool {
         let has_higher_hash = self.hash > other.hash;
-        // Compute logarithms only if one score has the higher hash and the other the higher weight.
+        // Avoid the logarithms where possible. They are needed only if one score has the higher
+        // hash and the other has the higher weight.
         if self.weight == other.weight || has_higher_hash == (self.weight > other.weight) {
             return has_higher_hash;
         }

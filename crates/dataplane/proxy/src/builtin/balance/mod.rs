@@ -74,7 +74,8 @@ struct PoolState {
 #[derive(Debug)]
 struct PoolEntry {
     endpoint: Arc<Upstream>,
-    /// A copy of [`Upstream::instance_token`], so that a search reads no other memory.
+    /// A copy of [`Upstream::instance_token`], kept here so that the search for a sticky session
+    /// need not dereference `endpoint`.
     token: u64,
     weight: u8,
     /// Whether the endpoint is selected only when no other endpoint responds.
@@ -207,8 +208,9 @@ impl EndpointPool {
         Some(SelectedEndpoint {
             endpoint: entry.endpoint.clone(),
             trial: false,
-            // A lost packet must not cost the session, so the endpoint gets the longer connect
-            // timeout unless it has failed before.
+            // Use the longer connect timeout, so that one lost packet does not move the client's
+            // session to another instance. An endpoint that has failed before gets the short
+            // timeout, unless it is the only one.
             last: entry.ejection.is_none() || inner.entries.len() == 1,
             is_sticky: true,
         })
@@ -229,7 +231,8 @@ impl EndpointPool {
         let untried: Vec<usize> = candidates
             .filter(|&at| !tried.contains(&inner.entries[at].endpoint.destination))
             .collect();
-        // The counts change concurrently, so each is read only once.
+        // Read each endpoint's count of open connections only once, because other threads change
+        // the counts concurrently.
         let open: Vec<u64> = untried
             .iter()
             .map(|&at| inner.entries[at].endpoint.open.load(Relaxed))
@@ -250,8 +253,8 @@ impl EndpointPool {
             .zip(untried.iter().copied())
             .min_by_key(|&(&open, at)| {
                 let entry = &inner.entries[at];
-                // Share of all connections, including the new one. Rounded up, so that at least one
-                // endpoint is below its share.
+                // This endpoint's fair share of all connections, including the new one. It is
+                // rounded up, so that at least one endpoint is below its share.
                 let share = (connections * u64::from(entry.weight)).div_ceil(weights.max(1));
                 let contact = entry.retry_rank(is_retry);
                 (
@@ -462,8 +465,9 @@ impl PoolEntry {
         let length = match self.ejection {
             None => EJECTION_TIME_MIN,
             Some(ejection) if trial => (ejection.length * 2).min(EJECTION_TIME_MAX),
-            // Already ejected, and this was not the trial: do not extend the ejection. It is a
-            // concurrent failure, or no other endpoint was left.
+            // The endpoint is already ejected, and this was not its trial connection, so do not
+            // extend the ejection. The failed connection either began before the ejection, or had
+            // no other endpoint left.
             Some(_) => return,
         };
         self.ejection = Some(Ejection {
@@ -501,8 +505,8 @@ impl PoolEntry {
 }
 
 impl SelectedEndpoint {
-    /// Selects an endpoint again, for a client that is bound to it. Returns `None` if it has left
-    /// the route.
+    /// Selects `endpoint` again, for a client that must keep using it. Returns `None` if the
+    /// endpoint has left the route.
     pub(super) fn reselect(endpoint: Arc<Upstream>) -> Option<Self> {
         // Incremented even for a retired endpoint, since dropping `selected` decrements the count.
         endpoint.open.fetch_add(1, Relaxed);

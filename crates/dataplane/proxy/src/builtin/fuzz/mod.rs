@@ -11,15 +11,15 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::fuzz_support::input::FuzzInput;
 
-/// Relays the requests of a client or the response of an endpoint. The properties are in
-/// `http::h1::fuzz`.
+/// Fuzzes the HTTP/1.1 relay with a client's requests or an endpoint's response. `http::h1::fuzz`
+/// has the assertions.
 pub fn http1(bytes: &[u8]) {
     if let Some(input) = FuzzInput::parse(bytes) {
         block_on(super::http::h1::fuzz::run(&input));
     }
 }
 
-/// Reads the frames of another proxy. The properties are in `tunnel::fuzz`.
+/// Fuzzes the reader of tunnel frames from another proxy. `tunnel::fuzz` has the assertions.
 pub fn tunnel(bytes: &[u8]) {
     if let Some(input) = FuzzInput::parse(bytes) {
         block_on(super::tunnel::fuzz::run(&input));

@@ -1,21 +1,25 @@
 //! Decodes the fuzzer's raw bytes into a test case. No I/O.
 
-/// Maximum number of pieces in which a text arrives, since each costs system calls.
+/// Maximum number of pieces into which the fuzz input is split for sending. Each piece costs system
+/// calls.
 const PIECES_MAX: usize = 512;
 
 /// One fuzz case: 12 bytes of parameters, followed by the bytes that the peer sends.
 #[derive(Debug)]
 pub(in crate::builtin) struct FuzzInput {
-    /// Choices that each target interprets itself.
+    /// Fuzzer-chosen bytes that select the variant of the test. Each fuzz target interprets them in
+    /// its own way.
     pub(in crate::builtin) choices: [u8; 4],
-    /// Length of each piece minus one; used cyclically.
+    /// Lengths, minus one, of the pieces in which the peer sends its bytes. The list is repeated as
+    /// often as needed.
     lengths: [u8; 4],
     /// Bytes that the peer sends.
     pub(in crate::builtin) text: Vec<u8>,
 }
 
 impl FuzzInput {
-    /// Returns `None` if the parameters are incomplete.
+    /// Decodes the fuzzer's bytes. Returns `None` if they are too short for the 12 bytes of
+    /// parameters.
     pub(in crate::builtin) fn parse(bytes: &[u8]) -> Option<Self> {
         let (&choices, rest) = bytes.split_first_chunk()?;
         let (&lengths, rest) = rest.split_first_chunk()?;

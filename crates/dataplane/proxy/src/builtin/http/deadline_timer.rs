@@ -32,8 +32,8 @@ impl<P: DerefMut<Target = Sleep>> DeadlineTimer<P> {
         };
         let sleep = &mut self.0;
         while deadline < sleep.deadline() || sleep.as_mut().poll(cx).is_ready() {
-            // A timer that is set to a past time wakes the task, which would then be polled again
-            // and again.
+            // Check the clock instead of setting the timer to a time in the past. Such a timer
+            // would wake the task at once, and the task would be polled again and again.
             if deadline <= tokio::time::Instant::now() {
                 return Poll::Ready(());
             }

@@ -48,8 +48,8 @@ pub(super) enum ProxyError {
 }
 
 impl ProxyError {
-    /// Error for a response with the status 101 that does not follow a complete request for an
-    /// upgrade.
+    /// Returns the error for an endpoint that responds with 101 (Switching Protocols) although the
+    /// client has not sent a complete upgrade request.
     pub(super) fn unrequested_upgrade() -> Self {
         Self::MalformedResponse("it switches to a protocol that was not requested".into())
     }
@@ -126,7 +126,8 @@ impl ProxyError {
         format!("sidecar: {}\n", self.describe(service))
     }
 
-    /// Header fields of the response, except those for framing and connection.
+    /// Returns the headers of the error response, except those for body framing and connection
+    /// management.
     pub(super) fn response_headers(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let may_be_otherwise = matches!(self, Self::NoEndpoint | Self::Unreachable { .. });
         let fields = [

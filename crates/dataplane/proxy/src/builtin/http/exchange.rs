@@ -40,8 +40,8 @@ const STALE_CONNECTION_ATTEMPTS_MAX: usize = 4;
 
 /// The client's side of an exchange: the receiver of the response.
 pub(super) trait ClientSide: Send {
-    /// The client's request. A separate value, because it is uploaded while the client side
-    /// receives the response.
+    /// The client's request. It is a value separate from the `ClientSide`, because its body is
+    /// uploaded while the `ClientSide` receives the response.
     type Request: Send;
     /// Head of a response from an HTTP/1.1 endpoint, prepared for this client.
     type Head;
@@ -97,8 +97,8 @@ pub(super) trait EndpointSide<C> {
         client: &mut C,
     ) -> Poll<Result<Option<Self::Head>, AttemptError>>;
 
-    /// Monitors the endpoint's host from the first call on. If the host is gone, this returns ready
-    /// or the connection fails.
+    /// Polls for the loss of the endpoint's host. The first call starts the monitoring. If the host
+    /// is gone, either this returns ready or the connection fails.
     fn poll_host_loss(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 }
 
@@ -132,7 +132,8 @@ impl HttpExchange<'_> {
                 Err(error) => break error,
             };
             if !self.caller.may_proceed(attempt.port, attempt.shared) {
-                // Send no response. The client gets a TCP reset, just as a new connection would.
+                // The route has become private, and this client may no longer use it. Send no
+                // response. The client gets a TCP reset, as it would if it opened a new connection.
                 return self.call.finish();
             }
             let instance = attempt.shared.meters.instance_meter(attempt.upstream());
@@ -144,7 +145,8 @@ impl HttpExchange<'_> {
                     () = attempt.shared.close_signals.signal_for_request(attempt.upstream()) => None,
                     outcome = client.attempt_request(request, self, &attempt) => Some(outcome),
                 };
-                // A part of the response may have been sent, so the client gets a reset.
+                // `None` means that the close signal aborted the request. Part of the response may
+                // already have been sent, so the client gets a reset instead of an error response.
                 let Some(outcome) = outcome else {
                     return self.call.fail();
                 };
@@ -212,13 +214,13 @@ impl HttpExchange<'_> {
                     }
                     Poll::Pending
                 });
-                // Keep waiting for the response: the client may only have half-closed its
-                // connection.
+                // The client seems to have given up, so count the call as failed. Still keep
+                // waiting for the response, as the client may only have half-closed its connection.
                 if head.is_pending() && upload.progress.has_given_up.load(Relaxed) {
                     self.call.fail();
                 }
-                // The response timeout does not fire while an informational response waits for the
-                // client.
+                // Skip the response timeout while the client is not ready, that is, while it has
+                // yet to receive an informational (1xx) response.
                 if head.is_ready() || !is_client_ready {
                     return head;
                 }

@@ -161,8 +161,8 @@ impl BodyRelay {
         while !self.is_finished() {
             poll_fn(|cx| self.poll_advance(cx, from, &mut out)).await?;
             out.clear();
-            // A fast sender is always ready: yield to the timeout and to the thread's other
-            // connections.
+            // A fast sender's socket is always ready, so yield explicitly. That lets the timeout
+            // fire and the thread's other connections run.
             coop::consume_budget().await;
         }
         Ok(())
