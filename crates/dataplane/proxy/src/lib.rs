@@ -21,8 +21,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use sys::lock;
 
-/// Returns whether `endpoint` is the listener itself: connecting to it would accept, connect,
-/// accept, … until no resources are left.
+/// Returns whether `endpoint` is the proxy's own listener. Forwarding to it would loop until the
+/// proxy runs out of resources.
 pub fn is_own_listener(listener: SocketAddr, endpoint: SocketAddr) -> bool {
     let same_host =
         |ip: IpAddr| ip == listener.ip() || (listener.ip().is_unspecified() && ip.is_loopback());

@@ -4,8 +4,8 @@ use std::{io, net::SocketAddr, time::Duration};
 
 use tokio::{net::TcpStream, time::timeout};
 
-/// Returns whether the endpoint's host does not respond or is unreachable. A live host accepts or
-/// refuses.
+/// Returns whether `error` means that the endpoint's host is down or unreachable. A live host would
+/// have accepted or refused the connection.
 pub(crate) fn is_host_unreachable(error: &io::Error) -> bool {
     use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
     matches!(

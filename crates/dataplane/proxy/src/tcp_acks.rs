@@ -30,7 +30,8 @@ const INET_DIAG_INFO: u16 = 2;
 /// attribute.
 const OPEN_TCP_SOCKETS_FILTER: SocketSelection = (6, 1 << (INET_DIAG_INFO - 1), 1 << 1 | 1 << 8);
 
-/// Completes when the peer of a connection of this network namespace does not acknowledge data.
+/// Completes when the peer of `stream` stops acknowledging data. The socket must be in this
+/// process's network namespace.
 pub(crate) async fn wait_for_peer_loss(stream: &TcpStream) {
     loop {
         match read_acks(stream) {
@@ -56,7 +57,8 @@ pub(crate) async fn are_acks_overdue(stream: &TcpStream) -> bool {
     }
 }
 
-/// Returns the peers of this network namespace that do not acknowledge data.
+/// Returns the peers that have stopped acknowledging data, over all TCP connections in this network
+/// namespace.
 ///
 /// # Errors
 /// When the sock_diag query fails.

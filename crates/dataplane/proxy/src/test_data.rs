@@ -26,7 +26,8 @@ pub async fn within_timeout<T>(what: &str, future: impl Future<Output = T>) -> T
     outcome.unwrap_or_else(|_| panic!("timeout while waiting for {what}"))
 }
 
-/// Polls a condition that has no notification.
+/// Polls until `holds` returns `true`, and panics after a timeout. For conditions that cannot be
+/// awaited.
 pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + STEP_TIMEOUT;
     while !holds() {
@@ -62,7 +63,7 @@ pub fn route(service: &str, mode: ProxyMode, addresses: &[SocketAddr]) -> Route 
     }
 }
 
-/// Routes without endpoints, as ServicePort, service and mode.
+/// Builds routes without endpoints from `(ServicePort, service name, mode)` tuples.
 pub fn routes(services: &[(u16, &str, ProxyMode)]) -> Routes {
     let mut routes = Routes::default();
     for (port, service, mode) in services {
@@ -80,7 +81,8 @@ pub fn now() -> Now {
     }
 }
 
-/// An alive instance in http mode at 10.0.0.1, with ports as ServicePort and real port.
+/// Builds an alive instance in http mode at 10.0.0.1. `ports` holds `(ServicePort, real port)`
+/// pairs.
 pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Service {
     let port = |&(service_port, port): &(u16, u16)| Port {
         kind: "tcp".into(),
@@ -106,7 +108,8 @@ pub fn service(host: &str, id: &str, name: &str, ports: &[(u16, u16)]) -> Servic
     }
 }
 
-/// The catalog of the host `here`, with the hosts of these instances as members.
+/// Builds a catalog snapshot for a host named `here`. The hosts of `services` are its cluster
+/// members.
 pub fn snapshot(services: impl IntoIterator<Item = Service>) -> Snapshot {
     let mut state = CatalogState::new("here", "test");
     for service in services {

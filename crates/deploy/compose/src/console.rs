@@ -1,4 +1,5 @@
-//! Sends the warnings and output of a command on a host to the client, which prints them.
+//! Output of a command that runs on a host. Its warnings and lines are sent to the client, which
+//! prints them.
 
 use problem::{Error, Problem};
 

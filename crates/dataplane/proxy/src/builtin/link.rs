@@ -144,7 +144,7 @@ impl<'a> Socket<'a> {
         }
     }
 
-    /// Writes and flushes the bytes after the first `sent` ones, and adds their number to `sent`.
+    /// Writes and flushes `bytes[*sent..]`, advancing `sent` as bytes are written.
     pub(super) fn poll_write_all(
         self,
         cx: &mut Context<'_>,
@@ -162,8 +162,8 @@ impl<'a> Socket<'a> {
         match self {
             Self::Tcp(stream) => {
                 Poll::Ready(match SockRef::from(stream).shutdown(Shutdown::Write) {
-                    // The peer is gone already. An error that matters appears in the other
-                    // direction.
+                    // The peer has already closed the connection. If that is an error, the read
+                    // side reports it.
                     Err(error) if error.kind() == ErrorKind::NotConnected => Ok(()),
                     result => result,
                 })

@@ -34,15 +34,16 @@ use crate::{
     plane::Counters,
 };
 
-/// Maximum number of per-source meters. Calls from further sources are attributed to this host,
-/// which takes one more meter per port.
+/// Maximum number of per-source meters. Calls from further sources are counted as calls from this
+/// host, in one extra meter per port.
 const SOURCE_METERS_MAX: usize = 4096;
 /// If two connections from one IP address are at least this far apart, the second gets a new meter,
 /// since it may come from another container. Docker takes longer than this to reassign a
 /// container's address.
 const ADDRESS_REUSE_GAP_MIN: Duration = Duration::from_millis(100);
-/// Maximum number of replaced meters that still have open connections; `REPLACED_CLOSED_METERS_MAX`
-/// limits those without. Beyond these limits, an address keeps its meter.
+/// Maximum number of replaced source meters that still have open connections.
+/// `REPLACED_CLOSED_METERS_MAX` limits those without. At either limit, a client address keeps its
+/// current meter instead of getting a new one.
 const REPLACED_OPEN_METERS_MAX: usize = 1024;
 const REPLACED_CLOSED_METERS_MAX: usize = 8192;
 
@@ -58,8 +59,8 @@ struct MeterRegistryState {
     instances: Mutex<Vec<(InstanceName, Arc<CallMeter>)>>,
     /// Counters of refused connections, one for each connected stand-in.
     refusals: Mutex<Vec<Weak<Mutex<RefusedConnections>>>>,
-    /// Whether to look up the control groups of this host's clients, which costs a system call for
-    /// each connection.
+    /// Whether any container uses the host network. Only then does the proxy look up the cgroup of
+    /// a local client, which costs a system call per connection.
     has_host_network: AtomicBool,
 }
 
@@ -68,8 +69,8 @@ struct SourceMeters {
     /// Meters in use, keyed by port and client. A port is identified by its memory address, which
     /// the entry's `Weak` keeps from being reused.
     current: HashMap<(usize, CallerKey), SourceMeter>,
-    /// Meters that were replaced in `current`, but still have open connections. `ended` holds the
-    /// calls of those that have none.
+    /// Meters that were replaced in `current` but still have open connections. The counts of
+    /// replaced meters without open connections are in `ended`.
     lingering: Vec<SourceMeter>,
     ended: Vec<SourceCallCounts>,
 }
@@ -152,7 +153,8 @@ impl CallMeterRegistry {
         for refusals in lock(&self.0.refusals).iter().filter_map(Weak::upgrade) {
             calls.extend(lock(&refusals).take_failed_calls());
         }
-        // Read the meters outside the lock, which the first call to an instance has to take.
+        // Take the list out and read it without the lock, so that the first call to a new instance,
+        // which needs that lock, does not wait.
         let mut meters = std::mem::take(&mut *lock(&self.0.instances));
         let mut instances = Vec::new();
         meters.retain(|(name, meter)| {
@@ -213,8 +215,9 @@ impl SourceMeters {
         entry.meter.clone()
     }
 
-    /// Takes a source's meter out of use. Its last connection time is kept, because the agent uses
-    /// it to find the container that had the source address then.
+    /// Removes a source's meter from `current`, so that its next connection gets a new one. The old
+    /// meter keeps the time of its last connection, from which the agent finds the container that
+    /// had the source address.
     fn retire_meter(&mut self, key: (usize, CallerKey)) {
         let Some(mut entry) = self.current.remove(&key) else {
             return;
@@ -248,8 +251,8 @@ impl SourceMeter {
         matches!(self.client, CallerKey::Address(_)) && pause >= ADDRESS_REUSE_GAP_MIN
     }
 
-    /// Moves the entry's calls to `all`. Returns whether it still has open connections, which may
-    /// add more.
+    /// Moves this source's call counts to `all`. Returns whether the source still has open
+    /// connections, which may add more calls.
     fn drain_calls_into(&mut self, all: &mut Vec<SourceCallCounts>) -> bool {
         let calls = self.take_calls();
         let is_open = calls.open > 0;

@@ -14,7 +14,7 @@ pub(super) fn try_read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize>
         let count = (&*socket).read(buffer)?;
         if (1..buffer.len()).contains(&count) {
             partial = Some(count);
-            // Only this error makes the runtime clear the readiness of the socket.
+            // Return `WouldBlock`, the only error that makes tokio clear the socket's readiness.
             return Err(ErrorKind::WouldBlock.into());
         }
         Ok(count)

@@ -34,14 +34,15 @@ use crate::{
     plane::{CheckSchedule, Counters, NextCheck, Plane, Report},
 };
 
-/// A data plane inside the agent's process may use one in this many file descriptors.
+/// When the proxy runs inside the agent's process, it may use the file descriptor limit divided by
+/// this number.
 pub(super) const IN_AGENT_DESCRIPTORS_DIVISOR: usize = 4;
 /// Initial and maximum backoff for early retries to open a port. After those, each periodic check
 /// retries.
 const BIND_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BIND_BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Time after a hand-over during which idle clients are not closed. Within it, a busy client gets a
-/// response that asks it to reconnect.
+/// Time after a hand-over during which idle client connections stay open. This gives active clients
+/// time to get a response that asks them to reconnect.
 const IDLE_CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// Hand-over of listening sockets from one plane to the next, so that the ports are never closed in
@@ -61,8 +62,8 @@ pub struct ListenerHandover {
     /// Cancelled when this plane's last routes are out of date. Idle client connections are then
     /// closed, so that their next request goes to the successor.
     pub outdated: CancellationToken,
-    /// Cancelled when a stateful service in this plane's routes has moved its data home to another
-    /// host.
+    /// Cancelled when a stateful service in this plane's routes gets a new home (the host that has
+    /// its data).
     pub home_moved: CancellationToken,
     /// Cancel this to limit the wait for open connections to the drain timeout.
     pub stop: CancellationToken,
@@ -318,7 +319,8 @@ impl BuiltinPlane {
 
     async fn hand_over(mut self, handover: ListenerHandover) {
         let listeners = self.ports.hand_over().await;
-        // If the successor is gone, clients are refused until another process listens.
+        // Ignore a send error: it means that the next proxy has exited, and clients are then
+        // refused until another process listens.
         let _ = handover.successor_tx.send(listeners);
         let relieved = handover.successor_ready.cancelled();
         handover.stop.run_until_cancelled(relieved).await;

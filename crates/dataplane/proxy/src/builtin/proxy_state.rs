@@ -56,7 +56,8 @@ pub(super) struct ProxyState {
     /// Set when the proxy hands over its ports or stops. Clients in http and ws mode are then asked
     /// to reconnect.
     pub(super) retiring: CancelFlag,
-    /// Like `retiring`, and also closes connections that wait for their next request.
+    /// Set to close the client connections that are waiting for their next request. Implies
+    /// `retiring`.
     pub(super) closing: CancelFlag,
     pub(super) access_log: Option<AccessLog>,
     /// IP address of this host in the cluster.
@@ -64,7 +65,8 @@ pub(super) struct ProxyState {
     /// Notified when the status should be published at once, before the next periodic check.
     pub(super) status_changed: Notify,
     pub(super) accept_failures: AtomicU64,
-    /// Rate-limits the logging of accept failures, which affect every connection or none.
+    /// Rate-limits the logging of accept failures, since a cause such as a descriptor shortage
+    /// makes every accept fail.
     pub(super) accept_failure: Mutex<RepeatedFailure>,
     /// Rate-limits the warning that clients have to wait for capacity.
     pub(super) crowding: Mutex<RepeatedFailure>,
@@ -156,7 +158,7 @@ impl ProxyState {
         tokio::time::sleep(DESCRIPTOR_SHORTAGE_BACKOFF).await;
     }
 
-    /// Logs when accept failures or waits for capacity have stopped.
+    /// Logs a recovery message once accepts no longer fail, or clients no longer wait for capacity.
     pub(super) fn log_recovery(&self, now: Instant) {
         if let Some(failures) = lock(&self.accept_failure).take_if_resolved(now) {
             tracing::info!(failures, "connections are accepted again");

@@ -10,17 +10,17 @@ use tokio::{net::TcpStream, time::timeout};
 const TCP_KEEPALIVE_DEFAULT: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(60))
     .with_interval(Duration::from_secs(10));
-/// TCP keep-alive of a connection to an endpoint that has a request or has left the routes: a
-/// vanished host is detected within 17 s. The probes span 9 s, so that one is answered after an
-/// outage of 8 s.
+/// TCP keep-alive for an endpoint connection that has a request in flight, or whose endpoint has
+/// left the routes. It detects a lost host within 17 s. The probes span 9 s, so the connection
+/// survives an outage of 8 s.
 pub(super) const TCP_KEEPALIVE_SHORT: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(5))
     .with_interval(Duration::from_secs(3))
     .with_retries(4);
 
-/// Idle time after which a pooled connection returns to [`TCP_KEEPALIVE_DEFAULT`]: before its first
-/// probe of [`TCP_KEEPALIVE_SHORT`], but not between the requests of a busy pool, which would cost
-/// system calls.
+/// Idle time after which a pooled connection switches back to [`TCP_KEEPALIVE_DEFAULT`]. It is
+/// short enough that [`TCP_KEEPALIVE_SHORT`] has sent no probe yet. It is long enough that a busy
+/// pool makes no system calls to switch between requests.
 pub(super) const DEFAULT_KEEPALIVE_RESTORE_DELAY: Duration = Duration::from_secs(2);
 
 /// If a retryable request has no response after this time, the proxy starts to monitor the
@@ -50,9 +50,9 @@ pub(super) fn set_socket_options(stream: &TcpStream, unheard_max: Option<Duratio
     set_user_timeout(stream, unheard_max);
 }
 
-/// Makes a connection fail early when the endpoint's host acknowledges nothing, until
-/// [`set_socket_options`] is called again. A slow endpoint is not affected: its kernel
-/// acknowledges.
+/// Makes a connection fail quickly if the endpoint's host stops sending ACKs. This lasts until
+/// [`set_socket_options`] is called again. An endpoint that is merely slow is not affected, since
+/// its kernel still sends ACKs.
 pub(super) fn enable_fast_host_loss_detection(stream: &TcpStream) {
     set_keepalive(stream, &TCP_KEEPALIVE_FASTEST);
     set_user_timeout(stream, Some(HOST_LOSS_TCP_USER_TIMEOUT));
@@ -64,9 +64,9 @@ pub(super) fn set_keepalive(stream: &TcpStream, keepalive: &TcpKeepalive) {
     }
 }
 
-/// Makes a connection fail when the peer accepts no data for `unheard_max` (`TCP_USER_TIMEOUT`);
-/// `None` is the system's default, on Linux some 15 minutes. A vanished peer acknowledges nothing.
-/// A peer that does not read looks the same as soon as more was sent than its receive buffer holds.
+/// Sets `TCP_USER_TIMEOUT`: the connection fails when the peer accepts no data for `unheard_max`.
+/// `None` selects the system's default, about 15 minutes on Linux. The timeout detects a lost peer,
+/// but also hits a live peer that stops reading, once its receive buffer is full.
 pub(super) fn set_user_timeout(stream: &TcpStream, unheard_max: Option<Duration>) {
     #[cfg(target_os = "linux")]
     if let Err(error) = SockRef::from(stream).set_tcp_user_timeout(unheard_max) {

@@ -23,8 +23,8 @@ impl TunnelTargets {
         lock(&self.0).get(&tag).cloned()
     }
 
-    /// Addresses of the TCP targets whose streams have carried data. The order changes only with
-    /// the targets.
+    /// Returns the addresses of the local TCP targets whose streams have carried data. The order is
+    /// stable until the targets change.
     pub(super) fn used_addresses(&self) -> Vec<SocketAddr> {
         let targets = lock(&self.0);
         let called = targets.values().filter(|(protocol, upstream)| {
@@ -60,7 +60,8 @@ impl TunnelTargets {
         }
     }
 
-    /// Retires all targets, since no later route update would do so. Their open streams continue.
+    /// Marks all targets as removed from the routes. Called when this proxy gets no further route
+    /// updates. Their open streams continue.
     pub(super) fn retire_all(&self) {
         for (_, upstream) in lock(&self.0).values() {
             upstream.retire();

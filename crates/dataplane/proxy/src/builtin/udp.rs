@@ -140,8 +140,8 @@ impl ServiceSocket {
                     if ready.is_err() || RECEIVE_BUFFERS.with_borrow_mut(|memory| relay.receive(memory)).is_err() {
                         tokio::time::sleep(ERROR_BACKOFF).await;
                     } else if relay.sessions.len() > sessions {
-                        // Yield, so that in a burst of new clients, sessions relay their replies
-                        // before later ones evict them.
+                        // Yield, so that during a burst of new clients, existing sessions can relay
+                        // their replies before new sessions evict them.
                         tokio::task::yield_now().await;
                     }
                 }
@@ -153,7 +153,7 @@ impl ServiceSocket {
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
         let state = UdpSocketState::new((&socket).into())?;
-        // `UdpSocketState::new` has just disabled fragmentation.
+        // Re-enable fragmentation, which `UdpSocketState::new` has just disabled.
         allow_fragments(&socket);
         enlarge_buffers(&socket);
         Ok(Self { socket, state })
@@ -166,7 +166,8 @@ impl ServiceSocket {
         let _ = SockRef::from(&self.socket).set_reuse_address(true);
     }
 
-    /// Duplicates the socket's descriptor for the next proxy. This one still sends replies.
+    /// Duplicates the socket's descriptor for the next proxy. This proxy keeps the original to send
+    /// replies.
     pub(super) fn try_clone(&self) -> io::Result<std::net::UdpSocket> {
         Ok(SockRef::from(&self.socket).try_clone()?.into())
     }
@@ -183,8 +184,8 @@ impl ServiceSocket {
     }
 }
 
-/// Allows this host and routers to fragment datagrams: the relay cannot send them again in smaller
-/// parts.
+/// Allows this host and routers to fragment datagrams, since the relay cannot split an oversized
+/// datagram itself.
 fn allow_fragments(socket: &UdpSocket) {
     #[cfg(target_os = "linux")]
     {
@@ -237,8 +238,9 @@ struct UdpRelay {
 }
 
 impl UdpRelay {
-    /// Removes sessions that have ended, and sessions with a reserve endpoint if a preferred one is
-    /// available again. Those clients get a new session; replies to the old one are still relayed.
+    /// Removes the sessions that have ended. Also removes those that use a reserve (fallback)
+    /// endpoint once a preferred endpoint is available again. Their clients get a new session, and
+    /// replies to the old session are still relayed.
     fn prune_sessions(&mut self, now: Instant) {
         let outranked = self.port.pool.unneeded_reserve_endpoints(now);
         self.sessions.retain(|_, session| {
@@ -372,8 +374,8 @@ struct UdpSession {
     client: UdpClient,
     /// Origin of the first datagram.
     origin: ClientAddress,
-    /// Whether that origin has passed the access check of a private route. Other routes do not
-    /// check clients.
+    /// Whether `origin` has passed the access check of a private route. Other routes do not check
+    /// clients.
     is_admitted: bool,
     /// The session's current endpoint; `None` after the session has ended.
     target: Mutex<Option<SessionTarget>>,
@@ -430,8 +432,8 @@ impl UdpSession {
         true
     }
 
-    /// Replaces an endpoint that has refused datagrams, and sends them to the next one. Returns
-    /// `false` if there is none.
+    /// Switches the session to another endpoint after a refusal, and resends the refused datagrams.
+    /// Returns `false` if no endpoint is left.
     fn fail_over(
         &self,
         port: &ServedPort,
@@ -461,8 +463,8 @@ impl UdpSession {
 struct EndpointAssociation {
     transport: DatagramTransport,
     endpoint: SelectedEndpoint,
-    /// Cancelled when [`Self::send_to_instance`] fails because of a refusal, which the system
-    /// reports only once.
+    /// Cancelled when sending a datagram reports that the endpoint refused an earlier one. The
+    /// system reports that error only once, so this token passes it on to the reply task.
     refused: CancellationToken,
 }
 
@@ -538,8 +540,8 @@ impl EndpointAssociation {
     }
 }
 
-/// Sends a datagram to an instance. Fails as refused if the instance's container is gone, even if
-/// another container has its IP address now.
+/// Sends a datagram to an instance. Fails with `ConnectionRefused` if the instance's container is
+/// gone, even if another container has its IP address now.
 pub(super) fn send_to_instance(
     socket: &UdpSocket,
     instance: Destination,
@@ -573,7 +575,8 @@ pub(super) fn receive_reply(socket: &UdpSocket, pass: impl FnOnce(&[u8])) -> io:
     })
 }
 
-/// Returns whether the error concerns the endpoint, and not one datagram.
+/// Returns whether the error means that the endpoint is unreachable, as opposed to a problem with
+/// one datagram.
 pub(super) fn is_endpoint_unreachable(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionRefused || is_host_unreachable(error)
 }
@@ -646,7 +649,8 @@ impl ReplyRelay {
                 break;
             }
             let has_relay = !self.relay_stop.is_cancelled();
-            // An idle session needs no periodic check, so it sleeps until its timeout.
+            // While the port's relay runs and no endpoint has failed, sleep until the idle timeout.
+            // Otherwise wake up periodically.
             let pause = match has_relay && tried.is_empty() {
                 true => left,
                 false => left.min(SESSION_CHECK_INTERVAL),
@@ -731,8 +735,8 @@ impl ReplyRelay {
         };
         socket.ready(Interest::READABLE | Interest::ERROR).await?;
         {
-            // Hold the lock, so that a datagram that is forwarded concurrently is resent with the
-            // refused ones.
+            // Hold the session's lock while checking for an error. A datagram that is forwarded at
+            // the same time is then resent together with the refused ones.
             let _target = lock(&self.session.target);
             take_error(socket).inspect_err(|_| association.refused.cancel())?;
         }

@@ -44,7 +44,8 @@ impl Histogram {
         counts.fold(0, u64::saturating_add)
     }
 
-    /// Returns the time that this share of the calls did not exceed; `None` without calls.
+    /// Returns the latency quantile for `share`, such as 0.99 for the 99th percentile; `None` if
+    /// the histogram is empty.
     pub fn quantile(&self, share: f64) -> Option<Duration> {
         let (rank, mut seen) = ((self.count() as f64 * share).ceil(), 0.0);
         let (bucket, _) = self.0.iter().find(|(_, count)| {
@@ -99,7 +100,7 @@ impl AtomicHistogram {
 }
 
 fn bucket_of(time: Duration) -> u8 {
-    // The conversion saturates at both ends.
+    // The cast to `u8` saturates, so out-of-range times go to the first or last bucket.
     ((time.as_secs_f32() * 1e6).log2() * BUCKETS_PER_DOUBLING) as u8
 }
 

@@ -27,7 +27,8 @@ pub use self::{histogram::Histogram, undetectable_errors::UndetectableErrors};
 pub struct CallSample {
     /// All calls, by service and source.
     pub calls: Vec<SourceCallCounts>,
-    /// The same calls by the instance at which they ended, if they reached one.
+    /// The calls in `calls`, grouped by the instance that handled them. Calls that reached no
+    /// instance are omitted.
     pub instances: Vec<InstanceCallCounts>,
 }
 
@@ -42,19 +43,22 @@ pub struct SourceCallCounts {
     pub unit: Unit,
     /// Number of calls.
     pub total: u64,
-    /// Calls that failed, each once. They may have begun before the last reading.
+    /// Number of calls that failed, each counted once. Includes calls that began before the last
+    /// reading.
     pub errors: u64,
     /// Connections that are open at the reading.
     pub open: u64,
-    /// Times until the heads of the responses; empty if the data plane does not measure them.
+    /// Histogram of the time until the response head arrived; empty if the data plane does not
+    /// measure it.
     pub latency: Histogram,
-    /// How long the requests that are overdue at the reading have waited so far.
+    /// Histogram of how long the overdue requests (those still without a response) have waited so
+    /// far.
     pub waiting: Histogram,
     /// Errors that the data plane cannot see.
     pub unseen: UndetectableErrors,
 }
 
-/// Calls that ended at one instance since the last reading. The fields are those of
+/// Calls that one instance has handled since the last reading. The counters mean the same as in
 /// [`SourceCallCounts`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceCallCounts {
@@ -63,7 +67,7 @@ pub struct InstanceCallCounts {
     pub errors: u64,
     pub latency: Histogram,
     pub waiting: Histogram,
-    /// Whether the data plane can detect none of these calls' errors.
+    /// Whether the data plane is unable to detect any errors in these calls.
     pub is_unobserved: bool,
 }
 
@@ -168,8 +172,8 @@ pub struct CounterReadContext<'a> {
     pub has_host_network: bool,
 }
 
-/// Returns the increase of a counter since it was `earlier`. A counter that has decreased was
-/// reset, by a restart or by an operator.
+/// Returns how much a counter has grown from `earlier` to `count`. If it has decreased, it was
+/// reset by a restart or an operator, and all of `count` is new.
 pub fn counter_increase(count: u64, earlier: u64) -> u64 {
     count.checked_sub(earlier).unwrap_or(count)
 }
@@ -185,8 +189,8 @@ impl<K> Default for CounterDeltas<K> {
 }
 
 impl<K: Ord + Clone> CounterDeltas<K> {
-    /// Returns the counters that have grown, with their increase. The first reading returns none,
-    /// since its counts may be of any age.
+    /// Stores the new readings, and returns the counters that have grown, each with its increase.
+    /// The first call returns nothing, since it is unknown over what time those counts accumulated.
     pub fn update_and_diff(&mut self, counters: BTreeMap<K, u64>) -> Vec<(K, u64)> {
         let Some(before) = self.0.replace(counters) else {
             return Vec::new();

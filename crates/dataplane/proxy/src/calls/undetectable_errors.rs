@@ -25,7 +25,8 @@ const ERROR_KIND_DESCRIPTIONS: [&str; 10] = [
 impl UndetectableErrors {
     /// The empty set: all errors are detected.
     pub const NONE: Self = Self(0);
-    /// Errors that are not counted by older agents, which do not report this set.
+    /// The kinds of errors that older agents do not count. Assumed for an agent that reports no
+    /// such set.
     pub const UNCOUNTED_BY_OLDER_AGENT: Self = Self(1 << 0);
     /// The kernel data plane detects no errors at all.
     pub const ALL_KERNEL_PLANE_ERRORS: Self = Self(1 << 1);
@@ -43,7 +44,7 @@ impl UndetectableErrors {
         self.0 |= other.0;
     }
 
-    /// Returns a phrase for each kind.
+    /// Returns a description of each kind of error in the set.
     pub fn descriptions(self) -> Vec<String> {
         let known = (0..).zip(ERROR_KIND_DESCRIPTIONS);
         let known = known.filter(|(bit, _)| self.0 & (1_u32 << bit) != 0);

@@ -57,8 +57,8 @@ impl FromStr for AllowedClient {
 fn is_interface_pattern(text: &str) -> bool {
     let name = text.strip_suffix('*').unwrap_or(text);
     let is_allowed = |char: char| char.is_ascii_alphanumeric() || "-._".contains(char);
-    // The kernel allows interface names such as `10.0.0` and `10.0.0.0-9`, but here they are
-    // mistyped networks.
+    // Require a letter. The kernel allows interface names such as `10.0.0` and `10.0.0.0-9`, but in
+    // this setting they are most likely mistyped networks.
     let has_letter = name.contains(|char: char| char.is_ascii_alphabetic());
     text == "*"
         || (has_letter && name.len() <= INTERFACE_NAME_BYTES_MAX && name.chars().all(is_allowed))

@@ -1,10 +1,11 @@
-//! Access control for private routes: only this host, its containers, and the [`AllowedClient`]s.
+//! Access control for private routes, which accept only this host, its containers, and the
+//! [`AllowedClient`]s.
 //!
-//! Without this check, any machine on the network could route the bind address through this host,
-//! and reach unpublished ports and tunnels without a key. The check is in the proxy because a
-//! firewall needs a privilege and gets flushed by other programs. The proxy queries the kernel
-//! rather than the agent, because it outlives the agent, and a new container network must work
-//! immediately.
+//! Without this check, any machine on the network could add a route to the proxy's bind address via
+//! this host, and reach unpublished ports and tunnels without a key. The check is in the proxy
+//! because firewall rules need a privilege and get flushed by other programs. The proxy queries the
+//! kernel rather than the agent, because it outlives the agent, and a new container network must
+//! work immediately.
 //!
 //! The module [`rules`] makes the decision, and [`route_cache`] briefly caches the kernel's routes
 //! and interfaces. A [`PortAccessState`] holds the state of one port.

@@ -21,7 +21,7 @@ const REMEMBERED_REFUSED_CLIENTS_MAX: usize = 8;
 pub struct PortAccessState {
     is_private: AtomicBool,
     refused: AtomicU64,
-    /// The most recently refused clients, without duplicates, the latest last.
+    /// The most recently refused clients, oldest first and without duplicates.
     refused_clients: Mutex<Vec<IpAddr>>,
 }
 
@@ -56,7 +56,7 @@ impl PortAccessState {
         self.refused.load(Relaxed)
     }
 
-    /// Addresses of the clients that were refused last, the latest last.
+    /// Returns the addresses of the most recently refused clients, oldest first.
     pub fn refused_clients(&self) -> Vec<IpAddr> {
         lock(&self.refused_clients).clone()
     }

@@ -1,7 +1,7 @@
 //! Short-lived cache of the kernel's routes and interfaces. Failures are not cached.
 //!
-//! The cache never delays anything new: a new container has a new address, and a new network a new
-//! interface index.
+//! A new container or network is never rejected because of a cached entry: a new container has a
+//! new address, and a new network has a new interface index.
 
 use std::{
     collections::HashMap,
@@ -97,8 +97,8 @@ impl<K: RoutingSource> RouteCache<K> {
         Ok(way)
     }
 
-    /// Returns the interface with this index; `None` if no client can be behind it. `host` is the
-    /// address of this host in the cluster.
+    /// Returns the interface with this index; `None` if it does not exist or is a bridge with
+    /// nothing attached. `host` is the address of this host in the cluster.
     pub(super) fn interface(
         &mut self,
         index: u32,

@@ -21,7 +21,8 @@ use super::{
 pub struct ClientAddress {
     /// Source address.
     pub address: SocketAddr,
-    /// Arrival of a datagram, if the system reports it.
+    /// The interface and destination address of a datagram, if the system reports them. `None` for
+    /// TCP.
     pub arrival: Option<DatagramArrival>,
 }
 
@@ -40,8 +41,8 @@ impl ClientAddress {
         self.address.ip().to_canonical()
     }
 
-    /// Returns whether the client is a process on this host, as far as that can be told without a
-    /// system call. That covers most clients of the proxy's address `bind`.
+    /// Returns whether the client can be recognised as a process on this host without a system
+    /// call. That is true for most clients that connect to the proxy's `bind` address.
     pub fn is_obviously_local(self, bind: IpAddr) -> bool {
         let ip = self.ip();
         let is_own = ip == bind || ip.is_loopback();
@@ -95,15 +96,15 @@ impl<K: RoutingSource> AccessCheck<'_, K> {
         }
     }
 
-    /// Checks the interface before the source address, so that a flood from many sources causes few
-    /// kernel queries.
+    /// Returns whether the sender of a datagram is admitted. Checks the arrival interface before
+    /// the source address, so that a flood from many sources causes few kernel queries.
     fn admits_datagram(&mut self, arrival: DatagramArrival) -> io::Result<bool> {
         let index = arrival.interface;
         if index == LOOPBACK_INDEX || self.is_allowed_interface(index)? {
             return Ok(true);
         }
-        // The return path may use another interface: Cilium receives on the pod's interface, and
-        // sends through a shared one.
+        // Do not require the route back to a container to use the arrival interface: Cilium
+        // receives on the pod's interface, but sends through a shared one.
         if self.leads_to_containers(index)? {
             return self.admits_address();
         }

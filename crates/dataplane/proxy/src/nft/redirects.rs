@@ -73,8 +73,8 @@ pub(crate) struct Redirects {
     /// proxy's table.
     last_udp: RedirectTargets,
     fault: Option<String>,
-    /// Subscription to nftables changes. Present once there have been ports, if the process has the
-    /// privilege.
+    /// Subscription to nftables changes. Created when the first port is added, if the process has
+    /// the privilege.
     changes: Option<ChangeSubscription>,
     /// Sends the current targets to the task [`run_conntrack_cleanup`]; `None` until there is a UDP
     /// port.
@@ -160,7 +160,8 @@ impl Redirects {
     fn repair(&mut self) {
         let rebuilt = self.table.restore_if_changed();
         if matches!(rebuilt, Ok(true)) {
-            // While the table was missing, UDP senders got no NAT entry or a different one.
+            // Clean up conntrack: UDP flows that began while the table was missing have no NAT
+            // entry, or a wrong one.
             self.request_conntrack_cleanup();
         }
         let mut targets = self.targets.iter();
@@ -179,8 +180,8 @@ impl Redirects {
         self.fault.clone()
     }
 
-    /// Removes all redirects, unless the next proxy has replaced them. Stale UDP conntrack entries
-    /// are deleted, so that senders follow the resulting table.
+    /// Removes all redirects, unless the next proxy has already replaced them. Also deletes stale
+    /// UDP conntrack entries, so that existing senders are routed by whichever rules remain.
     pub(crate) async fn clear_redirects(&mut self) {
         self.sweeps_tx = None;
         self.changes = None;
@@ -224,8 +225,9 @@ impl Redirects {
                 || IPTABLES_TABLE_LIST_PATHS.into_iter().any(has_legacy_table))
     }
 
-    /// Returns the targets that belong in the table. A UDP socket that is bound to its own port is
-    /// omitted: it keeps containers from publishing that port, and so needs no protection.
+    /// Returns the targets that belong in the nftables table. A UDP socket that is bound directly
+    /// to its ServicePort is omitted: Docker cannot publish a bound port, so its DNAT rules cannot
+    /// take that traffic.
     fn table_targets(&self) -> impl Iterator<Item = (&PortKey, &u16)> {
         self.targets
             .iter()
@@ -248,7 +250,8 @@ impl Redirects {
         elements
     }
 
-    /// Requests the deletion of UDP conntrack entries that do not lead to the targets.
+    /// Asks the cleanup task to delete the UDP conntrack entries that do not point to the current
+    /// targets.
     fn request_conntrack_cleanup(&mut self) {
         if self.sweeps_tx.is_none() && udp_targets(&self.targets).next().is_some() {
             let (sweeps_tx, sweeps_rx) = watch::channel(Arc::default());
@@ -261,8 +264,9 @@ impl Redirects {
     }
 }
 
-/// Returns whether packets to ports of `bind` can be redirected. That needs a privilege, and an
-/// address that programs of this host do not use themselves.
+/// Returns whether nftables can redirect the ports of `bind`. That requires the privilege to change
+/// nftables, and `bind` must not be a loopback or wildcard address, which other programs on this
+/// host use.
 pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
     if bind.is_unspecified() || bind.is_loopback() {
         return false;
@@ -320,9 +324,9 @@ async fn run_conntrack_cleanup(
     }
 }
 
-/// Deletes the conntrack entries of UDP senders whose datagrams do not go to the target of their
-/// port. The kernel consults the table only for the first datagram, and a steady sender would keep
-/// its entry forever.
+/// Deletes the conntrack entries that send UDP datagrams anywhere but to their port's current
+/// target. The kernel applies NAT rules only to a flow's first datagram, so a steady sender would
+/// otherwise keep its stale entry forever.
 fn delete_stale_conntrack_entries(bind: IpAddr, targets: &RedirectTargets) {
     let is_stale = |flow: &conntrack::ConntrackEntry| {
         let (requested, reached) = (flow.original.1, flow.translated.1);

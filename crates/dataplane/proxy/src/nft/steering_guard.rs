@@ -1,4 +1,4 @@
-//! nftables table that refuses clients of BPF-steered ports while the steering program is not
+//! An nftables table that refuses clients of BPF-steered ports while the steering program is not
 //! attached.
 //!
 //! Steering stops when the proxy's process exits: after a crash, or while its container restarts.
@@ -7,8 +7,8 @@
 //! refuses those clients instead. A leftover table harms no other proxy, since it needs no
 //! connection tracking and does not affect sockets bound to the bind address itself.
 //!
-//! Its two chains see every packet of the host, and one chain costs the proxy 2 %. So the table
-//! exists only while such a process listens on a steered port.
+//! The table's two chains inspect every packet on the host, and even one chain slows the proxy by 2
+//! %. So the table exists only while another process listens on a steered port.
 
 use std::{
     collections::BTreeSet,
@@ -42,7 +42,7 @@ const LISTENER_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// The nftables table that guards the steered ports of one proxy.
 #[derive(Debug)]
 pub(super) struct SteeringGuard {
-    /// `None` if the kernel has rejected the table. Steering works without it.
+    /// The guard table; `None` if the kernel has rejected it. Steering works without it.
     table: Option<ManagedTable>,
     steered: BTreeSet<u16>,
     /// Steered ports on which another process has listened. They stay guarded, since that process
@@ -126,9 +126,9 @@ fn add_guard_rules(ruleset: &Ruleset, batch: &mut Batch) {
             .match_bits(TCP_FLAG_SYN);
         rule.load_protocol_and_port().match_in_set(PORT_SET_NAME);
     };
-    // A client may reuse the source port of an earlier one. The input rule below would then find
-    // that connection's socket in TIME_WAIT and let the SYN pass, and TCP would hand it to the
-    // listener. So this rule removes such a socket first.
+    // This rule removes a TIME_WAIT socket that matches a new connection, as happens when a client
+    // reuses a source port. Otherwise the input rule below would find that socket instead of the
+    // wildcard listener and let the SYN pass, and TCP would then hand the SYN to that listener.
     ruleset.add_chain(batch, PREROUTING_CHAIN, "filter", NF_INET_PRE_ROUTING, 0);
     ruleset.add_rule(batch, PREROUTING_CHAIN, &comment, &|rule| {
         let (offset, length) = ruleset.destination_field();

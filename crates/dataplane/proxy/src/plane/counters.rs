@@ -11,7 +11,7 @@ use crate::{
     traffic::Traffic,
 };
 
-/// Source of the counts of one data plane.
+/// Provides the call and traffic counters of one data plane.
 pub trait Counters: Debug + Send + Sync {
     /// Adds the data plane's per-endpoint counters to the traffic, within 2 s. Not needed for
     /// counters that its status already contains.

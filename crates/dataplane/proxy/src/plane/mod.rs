@@ -35,10 +35,12 @@ pub use self::{
 /// runs earlier cancels the request.
 pub type NextCheck = Option<Instant>;
 
-/// A data plane. The loop calls one method at a time, lets it complete, and then publishes the
+/// A data plane: something that carries service traffic, such as the built-in proxy or HAProxy. Its
+/// control loop calls one method at a time, lets it complete, and then publishes the plane's
 /// report.
 pub trait Plane: Send + 'static {
-    /// Name of the data plane. It keys its report and appears in its problems.
+    /// Name of the data plane. It is the key of the plane's report, and appears in its problem
+    /// messages.
     const NAME: &'static str;
 
     /// Applies the newest routing update, whose routes may be unchanged. Until the first call, the
@@ -74,7 +76,7 @@ pub trait Plane: Send + 'static {
     }
 }
 
-/// When the control loop checks and repairs one data plane.
+/// Schedule on which the control loop checks and repairs one data plane.
 #[derive(Debug)]
 pub struct CheckSchedule {
     /// Interval between checks; 1 s.
@@ -150,7 +152,8 @@ impl PlaneRunner {
         loop {
             let next_view = async {
                 self.ports_released.cancelled().await;
-                // Without a sender the last view stays in force, and the other branches go on.
+                // If the sender is dropped, the last routing update stays in force and the other
+                // `select!` branches keep running.
                 self.views_rx.changed().await.ok()?;
                 Some(self.views_rx.borrow_and_update().clone())
             };
@@ -159,7 +162,8 @@ impl PlaneRunner {
                 () = self.shutdown.cancelled() => break,
                 () = self.leaving.cancelled(), if !schedule.follows_departure => break,
                 Some(view) = next_view => {
-                    // Until routing begins, the routes of an earlier agent stay in force.
+                    // Apply nothing until this agent has started routing. Until then, the routes of
+                    // the previous agent stay in force.
                     if view.is_routing { plane.apply(&view).await } else { None }
                 }
                 requested = plane.wait_for_event() => requested,
@@ -173,7 +177,8 @@ impl PlaneRunner {
             if let Some(requested) = requested {
                 due = due.min(requested);
             }
-            // Outside the `select!`, so that constant changes cannot delay a check.
+            // Check outside the `select!`, so that a constant stream of routing updates cannot
+            // postpone the check.
             if due <= Instant::now() {
                 let requested = plane.check_and_repair().await;
                 let has_failed = self.publish_report(&plane, &mut reporter);

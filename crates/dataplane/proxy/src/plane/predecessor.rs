@@ -1,4 +1,5 @@
-//! The built-in proxy of an earlier agent, from which data planes take ports.
+//! Tracks the built-in proxy that a previous agent left running, until the new data planes have
+//! taken over its ports.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ pub enum PreviousProxy {
 }
 
 impl PreviousProxy {
-    /// Returns the interception mode in which the earlier proxy serves a port, if it still has to.
+    /// Returns the interception mode in which the previous proxy serves `port`; `None` if that
+    /// proxy no longer holds the port.
     pub fn retained_port_mode(&self, port: u16) -> Option<Intake> {
         match self {
             Self::Absent => None,

@@ -74,14 +74,15 @@ impl Report {
         }
     }
 
-    /// Returns whether the data plane serves version `routes` of the routes or a newer one, or has
-    /// no clients.
+    /// Returns whether the data plane serves at least version `routes` of the routes. Also `true`
+    /// if no client of this host depends on the data plane.
     pub fn serves_routes_version(&self, routes: u64) -> bool {
         self.served.iter().all(|served| served.routes >= routes)
     }
 }
 
-/// Routes that a data plane serves, for readiness and for confirmations to other hosts.
+/// The routes that a data plane currently serves. The agent uses this for its readiness check, and
+/// to confirm route changes to other hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServedRoutes {
     /// Version number of the newest routes that are in force; 0 while there are none.
@@ -91,8 +92,8 @@ pub struct ServedRoutes {
     pub missing_ports: BTreeSet<PortKey>,
     /// Instances of these routes that are not served, by host and ID.
     pub missing_instances: BTreeSet<(String, String)>,
-    /// Whether the proxy is run by the operator and has not connected yet. The agent is ready
-    /// without it.
+    /// Whether the data plane is an operator-managed proxy that has not connected to the agent yet.
+    /// The agent's readiness does not wait for it.
     pub is_absent: bool,
 }
 

@@ -145,8 +145,8 @@ impl Steering {
         self.markers.len()
     }
 
-    /// Refuses connections for exactly these ports, unless they have a socket. Otherwise they would
-    /// reach any process that listens on the same port number.
+    /// Sets the ports whose connections the BPF program refuses while they have no socket.
+    /// Otherwise those connections would reach any process that listens on the same port number.
     pub(crate) fn set_refused_ports(&mut self, ports: BTreeSet<u16>) -> io::Result<()> {
         let changed = self.refused_ports.symmetric_difference(&ports);
         let words: BTreeSet<u16> = changed.map(|port| port / PORTS_PER_BITMAP_WORD).collect();

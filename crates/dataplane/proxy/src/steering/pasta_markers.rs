@@ -40,8 +40,8 @@ impl PastaMarkers {
         self.by_port.values().flatten().count()
     }
 
-    /// Binds the missing markers. That fails while a server has the port, which has the same effect
-    /// on pasta.
+    /// Binds the missing marker sockets. A bind fails while a server has the port, which is fine:
+    /// that server makes pasta's test bind fail just as a marker would.
     pub(super) fn bind_missing(&mut self, bind: IpAddr) {
         if !PASTA_BINARY_PATHS
             .iter()
@@ -49,7 +49,8 @@ impl PastaMarkers {
         {
             return;
         }
-        // Each port also has a listener, and a quarter of the descriptors is left for clients.
+        // Compute how many descriptors the markers may use: reserve a quarter of the limit for
+        // clients, and one for each port's listener.
         let room = (sys::process::descriptors::open_files_limit() / 4 * 3)
             .saturating_sub(self.by_port.len());
         let is_short = self.by_port.len() > room;

@@ -29,7 +29,7 @@ pub struct ComposeFiles {
     pub user_files: Vec<PathBuf>,
     pub selection: FileSelection,
     pub directory: PathBuf,
-    /// The file with the project's variables, if it exists.
+    /// Path of the project's env file, if it exists.
     pub variables: Option<PathBuf>,
     /// The env files that the user passed with `--env-file`.
     env_files: Vec<PathBuf>,
@@ -49,7 +49,8 @@ pub enum FileSelection {
 #[derive(Debug)]
 pub struct OverrideFile {
     pub path: PathBuf,
-    /// The placement in the existing file, or `None` if there is no file yet.
+    /// The placement (the previous run's decisions) stored in the existing file; `None` if there is
+    /// no file yet.
     pub previous: Option<Placement>,
 }
 
@@ -112,7 +113,8 @@ impl ComposeFiles {
                 });
             }
         }
-        // Compose reads one override file by default, so ours would hide that of the user.
+        // Use the default override name only if the user has no other Compose file. Compose reads
+        // only one override file by default, so sidecar's would hide the user's.
         let usable = if self.has_only_main_file() {
             &paths[..]
         } else {
@@ -158,7 +160,8 @@ impl ComposeFiles {
         }
     }
 
-    /// The names of the Compose files and env files, which are the same in each release directory.
+    /// Returns the names of the Compose files and env files without their directories, so that they
+    /// stay the same when each release is deployed from a new directory.
     pub fn file_names(&self) -> Vec<String> {
         let env_files = self.env_files.iter().filter(|path| !path.ends_with(".env"));
         let names = self
@@ -247,8 +250,9 @@ pub(crate) fn draft_name(process: &str) -> String {
 }
 
 impl OverrideFile {
-    /// Writes `text` under a temporary name. Its labels may contain variable values, so it gets the
-    /// env file's owner and mode, or is private if variables were forwarded from a shell.
+    /// Writes the override file's `text` to a temporary file. The labels in `text` may contain
+    /// variable values, so the file gets the owner and mode of the env file. If variables were
+    /// forwarded from a shell, only its owner can read it.
     pub fn write_draft(&self, text: &str, files: &ComposeFiles) -> Result<DraftFile, Error> {
         let name = draft_name(&std::process::id().to_string());
         let write = || -> io::Result<DraftFile> {

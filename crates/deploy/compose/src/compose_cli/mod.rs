@@ -48,7 +48,7 @@ pub struct Compose {
     /// Fingerprints of all files from which Compose reads the project. Only `sidecar up` knows
     /// these files, so other commands do not cache Compose output that depends on them.
     pub(crate) inputs: Option<Vec<String>>,
-    /// The `--profile` flags of the commands that the user is advised to run.
+    /// The profiles to pass as `--profile` in the commands that sidecar suggests to the user.
     pub profiles: BTreeSet<String>,
     /// Whether this Compose version includes `depends_on` in the config hash. A container started
     /// with `--no-deps` then has a hash that a plain `up` does not expect. Such a version also
@@ -134,8 +134,8 @@ impl Compose {
             return variables;
         }
 
-        // Compose gets an empty project, since `COMPOSE_FILE` may name an override file that does
-        // not exist yet.
+        // Pass an empty project instead of the real one, since `COMPOSE_FILE` may name an override
+        // file that does not exist yet.
         let empty = br#"{"name": "empty", "services": {}}"#;
         let directory = format!(
             "--project-directory={}",
@@ -151,8 +151,8 @@ impl Compose {
         variables
     }
 
-    /// Returns the services that `up` starts by itself, and those that it starts with these
-    /// profiles.
+    /// Returns the services that `docker compose up` would start if `profiles` were enabled in
+    /// addition to the profiles that are already active.
     pub async fn active_services(
         &self,
         project: &Project,
@@ -193,8 +193,9 @@ impl Compose {
         active
     }
 
-    /// Reads the project with the override file `draft`, whose content is `text`. Also detects a
-    /// Compose of unknown version that ignores `!override`.
+    /// Reads the project together with the temporary override file `draft`, whose content is
+    /// `text`. Also fails if Compose ignores the `!override` tag, which can happen if its version
+    /// is unknown.
     pub async fn validate_override(
         &self,
         files: &ComposeFiles,
@@ -275,8 +276,9 @@ impl Compose {
         let output = match run_with_timeout(line.to_command(), &[]).await {
             Ok(output) => output,
             Err(cause) => {
-                // Profiles may exclude each other. Then the project has to be valid only with the
-                // active ones.
+                // Enabling all profiles can fail if they conflict with each other. In that case,
+                // validate the project with only the active profiles, and then read all of it
+                // without consistency checks.
                 let active = self
                     .command_with_files(files)
                     .with_args(["config", "--quiet"]);

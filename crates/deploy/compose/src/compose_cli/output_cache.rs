@@ -10,8 +10,8 @@ use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-/// Cache capacity. When it is reached, all but the latest entry of each topic are evicted. A stage
-/// adds at most five entries.
+/// Maximum number of cache entries. When it is reached, all but the latest entry of each topic are
+/// evicted. One stage of `sidecar up` adds at most five entries.
 const CACHE_ENTRIES_MAX: usize = 64;
 
 /// Cached Compose output. It can contain the project's secrets, so most entries stay in memory

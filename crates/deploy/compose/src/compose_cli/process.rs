@@ -13,8 +13,8 @@ use crate::files::Environment;
 
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A command with its arguments and environment. Variables are never passed as arguments, which
-/// every user could read.
+/// A command with its arguments and environment. Variable values are never passed as arguments,
+/// because any user on the host can read those.
 #[derive(Debug, Clone, Default)]
 pub struct CommandLine {
     pub args: Vec<String>,

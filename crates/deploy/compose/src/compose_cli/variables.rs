@@ -73,8 +73,8 @@ impl Variables {
         value.filter(|value| !value.is_empty())
     }
 
-    /// Whether the user sets `COMPOSE_PROJECT_NAME`. Compose's own listing always includes that
-    /// variable.
+    /// Whether the user sets `COMPOSE_PROJECT_NAME`. The output of `config --environment` cannot
+    /// tell, since it always lists that variable.
     pub(crate) fn sets_project_name(&self) -> bool {
         const PROJECT_NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
         env::var(PROJECT_NAME_VARIABLE)

@@ -112,7 +112,8 @@ fn missing_data_warning(plan: &Plan<'_>, name: &str) -> Option<Problem> {
             && scan.similar_containers.contains(container)
             && mount.is_named_like(&record.source)
     });
-    // During `sidecar up`, every host scans its own directories.
+    // Determine whether some host's directories were not scanned for the data. Each host that takes
+    // part in `sidecar up` scans its own.
     let has_unchecked_host = match &plan.stage {
         Some(stage) => !stage.covers_all_hosts,
         None => plan.cluster.other_inventories().next().is_some(),

@@ -50,8 +50,8 @@ pub(crate) fn hazard_to_check(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -
     check
 }
 
-/// Returns the hint to mark the service's data as disposable. That setting disables all data
-/// checks, so only errors that a mere cache often causes include the hint.
+/// Returns a hint on how to mark the service's data as disposable. That setting disables all data
+/// checks, so the hint is added only to errors that a harmless cache often triggers.
 fn cache_hint(plan: &Plan<'_>, name: &str) -> String {
     let setting = plan.fix_wording().how_to_mark_disposable(name);
     format!("; if {name} only keeps a cache, {setting}")
@@ -80,8 +80,8 @@ fn how_to_move(
     }
 }
 
-/// Describes the defect as a predicate, such as "is empty or missing", whose subject is the volume
-/// or bind mount.
+/// Describes the defect as a phrase, such as "is empty or missing", to follow the name of the
+/// volume or bind mount in a message.
 fn describe_defect(gap: CopyDefect) -> &'static str {
     match gap {
         CopyDefect::Empty => "is empty or missing",
@@ -262,7 +262,8 @@ fn relocation_error(
                 "if those files are already current",
             ),
         };
-        // A cache in a directory per version fails this check in every deploy.
+        // For a bind mount, suggest marking the data as disposable: a cache that is kept in a
+        // separate directory per version would fail this check in every deploy.
         let hint = match source {
             MountSource::Path(_) => cache_hint(plan, name),
             _ => String::new(),

@@ -1,4 +1,5 @@
 //! Finds risks of data loss by comparing where a service's data is now with where the plan puts it.
+//! A *mount source* is a volume or a bind-mounted host path.
 //!
 //! A plan can move a service in three ways:
 //! - From another host to this one. [`copy_defect`] checks that the data was copied here.
@@ -74,8 +75,8 @@ pub(crate) enum Hazard<'a> {
         container: &'a str,
         record: &'a MountRecord,
     },
-    /// This host is the service's home, but has neither its data nor its placement, as after a
-    /// reinstall.
+    /// This host is the service's home, but has neither its data nor a record of having run it, as
+    /// after a reinstall.
     LostHome(&'a ServiceMount),
 }
 
@@ -143,7 +144,8 @@ pub(crate) fn find_hazards<'a>(
     if !plan.local.contains(name) {
         hazards.extend(abandoned_source(plan, name, container).map(Hazard::Departure));
     } else if !plan.cluster.is_guest {
-        // Clients in the cluster never reach a guest's services.
+        // A guest skips the remaining checks, since no client in the cluster uses a guest's
+        // services.
         match remote_data(plan, name) {
             Some(from) => hazards.extend(arrival_hazard(plan, name, from)),
             None => {
@@ -181,7 +183,8 @@ fn arrival_hazard<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<H
                 .is_some_and(|source| was_source_used(plan, source));
         copy_defect(original, project.mount_contents(mount), was_used)
     };
-    // Take the strongest evidence, over all mounts, that data was copied here.
+    // Among the mounts that hold a valid copy, find the highest `FileState`. It shows whether real
+    // data or only unmodified files were copied to this host.
     let copies = service
         .data_mounts()
         .filter(|mount| gap_of(mount).is_none());
@@ -292,8 +295,9 @@ pub(crate) enum NewTarget {
     OutsideOfMount,
 }
 
-/// Returns where a path variable points if its `new` value leads to other files than the `old` one.
-/// Allows for a changed mount target.
+/// Compares the `old` and `new` values of a path variable such as `PGDATA`. Returns where `new`
+/// points, or `None` if it points to the same files or `old` is outside the mount of `record`.
+/// Takes into account that the mount may have moved to another path in the container.
 pub(crate) fn redirect_target(
     service: &ComposeService,
     record: &MountRecord,
@@ -311,8 +315,8 @@ pub(crate) fn redirect_target(
     }
 }
 
-/// Finds a mount whose source goes through a symlink, such as `current`, that has changed and whose
-/// previous target is unknown.
+/// Finds a bind mount whose source path contains a symlink, such as `current`, that has changed
+/// since the container started. Applies only if the symlink's previous target is unknown.
 pub(super) fn relinked_mount<'a>(
     plan: &Plan<'a>,
     container: &LocalContainer,
@@ -336,7 +340,8 @@ fn abandoned_source(
     container: Option<&LocalContainer>,
 ) -> Option<String> {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    // Compose loses track of an anonymous volume, no matter where the service moves.
+    // An anonymous volume is always at risk: Compose does not mount it again once its container is
+    // removed, wherever the service moves.
     if let Some(id) = container.and_then(|container| container.anonymous_volume.as_ref()) {
         return Some(format!(
             "the anonymous volume {id}, which Compose will not use again"
@@ -364,7 +369,8 @@ fn abandoned_source(
     {
         return Some(mount.display_name_with_path());
     }
-    // The Compose file may have switched to another mount source, or renamed the service.
+    // Also look for data in the mount sources that were recorded earlier, since the Compose file
+    // may have switched to another source or renamed the service.
     let is_left = |record: &MountRecord| {
         let is_called = if record.service == name {
             was_chosen
@@ -421,9 +427,9 @@ fn second_writer_hazard<'a>(
     Some(Hazard::SecondWriter { container, record })
 }
 
-/// Returns the empty mount if this host is the service's home (its recorded data holder) but
-/// unexpectedly has no data. After `down -v` the service is still in the placement, so an empty
-/// start is expected.
+/// Returns the empty mount if this host is the service's home (the host recorded as holding its
+/// data) but unexpectedly has no data. An empty mount is expected if the previous run placed the
+/// service here, as after `down -v`.
 fn empty_mount_on_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
     let has_callers = plan.service_names().any(|other| plan.runs_elsewhere(other));
     let is_unexpected =

@@ -17,9 +17,10 @@ pub(crate) fn was_home(plan: &Plan<'_>, name: &str) -> bool {
         .is_some_and(|home| home.former_hosts.contains(&plan.cluster.hostname))
 }
 
-/// Whether clients on this host already use another host's data, or a user has decided that they
-/// should. A home recorded at first start does not count as a decision: the cluster did not yet
-/// know about data from plain Compose.
+/// Whether this host has given up the service's data: its clients already use another host's data,
+/// or a user has decided that they should. A home that was recorded automatically at the service's
+/// first start is not such a decision, because the cluster did not yet know about data that plain
+/// Compose created.
 pub fn has_handed_over(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> bool {
     let Some(home) = plan
         .home_elsewhere(name)
@@ -80,7 +81,7 @@ pub fn new_homes<'a>(plan: &Plan<'a>) -> Vec<(&'a str, HomeReason)> {
 
 fn reason_to_become_home(plan: &Plan<'_>, name: &str) -> Option<HomeReason> {
     let service = &plan.project.services[name];
-    // Older agents do not record homes.
+    // `homes` is `None` with an older agent, which does not record homes.
     plan.cluster.homes.as_ref()?;
     if !plan.is_announced(name) || service.data_label() == Some(false) {
         return None;

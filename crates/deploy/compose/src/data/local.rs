@@ -8,7 +8,8 @@ use crate::{
     },
 };
 
-/// Maximum number of former mount records that a placement keeps. Each release directory adds some.
+/// Maximum number of records of previously used mount sources that are stored. They accumulate if
+/// each release is deployed from a new directory.
 const FORMER_RECORDS_MAX: usize = 32;
 
 impl Project {
@@ -27,7 +28,9 @@ impl Project {
         let is_inherited = record.source.is_anonymous() && record.service == name;
         match named {
             Some(mount) => mount.real_source.clone(),
-            // With `volumes_from`, the service that owns the volume is checked instead.
+            // Treat the source as unchanged if it is the service's own anonymous volume, or if the
+            // service uses `volumes_from`. In the second case, the service that owns the volume is
+            // checked instead.
             None if is_inherited || !service.volumes_from.is_empty() => Some(record.source.clone()),
             None if service.mount_of(&record.source).is_some() => Some(record.source.clone()),
             None => {
@@ -42,7 +45,8 @@ impl Project {
     }
 }
 
-/// The mount sources in which a service has its data now, under this name or an earlier one.
+/// Returns records of the mount sources (volumes or directories) that hold a service's data now,
+/// including those recorded under an earlier name of the service.
 pub fn current_mount_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
     let present = plan.records.iter().filter(|record| !record.is_former);
     let own =
@@ -79,7 +83,8 @@ fn is_renamed_from(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
         image: orphan.and_then(|orphan| orphan.image.as_deref()),
         is_recent: orphan.is_some() || plan.previous.services.contains(&record.service),
     };
-    // The Compose file does not list the volumes that an image declares.
+    // Also compare the images: a volume that the image declares is not in the Compose file, so
+    // there is no mount to compare.
     let has_same_image = record.source.is_anonymous()
         && removed.image.is_some()
         && service.image.as_deref() == removed.image;
@@ -91,8 +96,8 @@ fn is_renamed_from(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
 }
 
 /// Guesses which leftover volume held the service's data. After `docker compose down`, nothing
-/// links a volume to its service, so a volume dropped from the Compose file may belong to a service
-/// whose volume is new.
+/// links a volume to its service. So if the service's named volume is empty, and a volume that no
+/// service mounts has data, that volume is assumed to be the service's.
 fn leftover_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
     if !plan.is_first_run() || !plan.containers.is_empty() {
         return None;
@@ -117,7 +122,8 @@ pub(super) fn was_source_used(plan: &Plan<'_>, source: &MountSource) -> bool {
         .containers
         .iter()
         .any(|container| container.last_run.is_none() && container.records.iter().any(is_there));
-    // Ignore a source that the previous run selected if the service still has its older container.
+    // A source that the previous run recorded is still unused if the service's container is older
+    // than that record and does not mount the source.
     let is_pending = |record: &MountRecord| {
         let earlier = plan
             .newest_container(&record.service)
@@ -143,8 +149,8 @@ pub fn changes_data_source(plan: &Plan<'_>, name: &str) -> bool {
         })
 }
 
-/// Returns the mount in which a local service would start without data. Skips running containers
-/// and anonymous volumes that stay with their container.
+/// Returns a data mount that would be empty when the local service starts. Ignores the mounts of a
+/// running container, and anonymous volumes that the existing container keeps.
 pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> {
     let container = plan.service_container(name);
     plan.project.services[name].data_mounts().find(|mount| {
@@ -158,7 +164,8 @@ pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a ServiceMount> 
     })
 }
 
-/// Whether an empty mount is as `sidecar down` left it, rather than deleted or recreated since.
+/// Whether an empty mount was already empty at `sidecar down`, as opposed to being deleted or
+/// recreated since.
 fn was_left_empty(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
     let mut saved = plan
         .previous
@@ -198,7 +205,8 @@ pub fn has_files(plan: &Plan<'_>, name: &str) -> bool {
     mounts.any(|mount| plan.project.mount_contents(mount).is_filled())
 }
 
-/// Records in the placement where the data is once the plan is applied.
+/// Stores in the plan's placement which mount sources hold each service's data once the plan is
+/// applied.
 pub fn record_mounts(plan: &mut Plan<'_>) {
     let (project, mut records) = (plan.project, plan.records.clone());
     records.retain(|record| !record.source.is_anonymous());
@@ -245,8 +253,8 @@ pub fn may_have_data(plan: &Plan<'_>, name: &str) -> bool {
         && !plan.tools.contains(name)
 }
 
-/// Whether a mount's files belong to something else: the host, or (for an inactive service) an
-/// active service.
+/// Whether a mount's files are not the service's own data. That is the case for a temporary
+/// directory of the host, and for files that an inactive service shares with an active one.
 pub(super) fn has_foreign_files(plan: &Plan<'_>, name: &str, mount: &ServiceMount) -> bool {
     let active = plan.service_names().filter(|other| plan.is_active(other));
     let mut mounts = active.flat_map(|other| plan.project.services[other].data_mounts());

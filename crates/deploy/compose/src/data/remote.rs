@@ -1,5 +1,5 @@
-//! Locates a service's data on other hosts, from its instances, its home, and the members'
-//! inventories.
+//! Locates a service's data on other hosts. The evidence is its instances, its recorded home, and
+//! the data inventory that each cluster member reports.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,8 @@ use crate::plan::Plan;
 /// The data that a service's clients use, when it is on another host.
 #[derive(Debug)]
 pub(crate) struct RemoteData {
-    /// The hosts with the data. There is more than one only after a forced copy.
+    /// The hosts with the data. There is more than one only if the user forced the service to run
+    /// on several hosts.
     pub(super) hosts: BTreeSet<String>,
     /// The state of the service on the remote host. If that host is dead, the service counts as
     /// running, because nobody stopped it to copy the data.
@@ -21,7 +22,8 @@ pub(crate) struct RemoteData {
 /// Finds a local service's data on other hosts. Returns `None` if the data is on this host, or
 /// there is none.
 pub(crate) fn remote_data(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
-    // Clients of forced copies and hidden services use this host's data, whatever other hosts have.
+    // Clients always use this host's data if the service is hidden from the cluster, or if the user
+    // forced it to run here as well as on another host.
     if plan.previous.copies.contains(name) || plan.project.services[name].is_hidden() {
         return None;
     }
@@ -39,7 +41,8 @@ pub(crate) fn remote_data(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
     Some(RemoteData { hosts, service })
 }
 
-/// The other host with the data of a service that is stopped, renamed, or run by plain Compose.
+/// Returns the other host that has the service's data, for a service with no instance in the
+/// catalog: one that is stopped, renamed, or run by plain Compose.
 fn host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> {
     let own = &plan.cluster.hostname;
     let home = plan.home_elsewhere(name);
@@ -51,9 +54,9 @@ fn host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> 
     if let Some(home) = earlier_name.and_then(|record| plan.recorded_home(&record.service)) {
         return (home != own).then_some(home);
     }
-    // Once a home (the host with the current data) is recorded, data on other hosts is outdated.
-    // This host has not run the service recently, so a record that names it counts only if a user
-    // chose it.
+    // Once a home (the host with the current data) is recorded, the data on all other hosts is
+    // outdated. If the recorded home is this host, trust the record only if a user chose it and the
+    // data is here, because this host has not run the service recently.
     let is_named = plan
         .data_home(name)
         .is_some_and(|home| home.reason.is_operator_decision());

@@ -26,7 +26,7 @@ const REPLACEMENT_MEMORY_KIB: u64 = 64 << 10;
 /// The steps that each service needs.
 type StepsByService<'a> = BTreeMap<&'a str, Vec<Step<'a>>>;
 
-/// Puts the steps in order, and adds the checks of the started services.
+/// Puts the steps in order, and adds steps that wait for the started services to become healthy.
 pub(super) fn order_steps<'a>(
     release: &Release<'a>,
     changes: &Changes,
@@ -65,9 +65,9 @@ pub(super) fn order_steps<'a>(
                             open.remove(other);
                         }
                     }
-                    // Check now only the started services that this step's services call. The
-                    // others are checked at the end, because their health may depend on a later
-                    // step.
+                    // Before this step, wait only for the health of the newly started services that
+                    // its services call. The others are checked at the end, because their health
+                    // may depend on a later step.
                     let is_new_callee = |other: &mut &str| {
                         is_started(&steps, other)
                             && together
@@ -118,8 +118,8 @@ fn can_run_in_parallel(
         other.strategy != Strategy::StartFirst
             && other.services.iter().any(|name| backups.contains(name))
     });
-    // Docker assigns the lowest free IP address, so a parallel start could take an address that a
-    // neighbour has cached.
+    // Do not run in parallel if a service has to get its IP address back because other containers
+    // have cached it. Docker assigns the lowest free address, so a parallel start could take it.
     let must_keep_address = all()
         .any(|one| one.strategy != Strategy::StartFirst && changes.has_neighbours(one.services[0]));
     let second_copy = |one: &Replacement<'_>| match one.strategy {
@@ -176,7 +176,7 @@ fn failover_services<'a>(
     release.services().filter(is_backup).collect()
 }
 
-/// Whether a service has served before, but is down now or has not passed its last deploy.
+/// Whether a service has worked before, but is now down or has an unfinished deploy.
 fn is_recovering(release: &Release<'_>, changes: &Changes, name: &str) -> bool {
     changes.record.ports.contains_key(name)
         && (changes.record.unfinished.contains_key(name)
@@ -193,7 +193,8 @@ fn add_start_step<'a>(
     name: &'a str,
 ) {
     let mut awaited = release.service(name).healthy_dependencies();
-    // Containers that start together may exchange their addresses.
+    // Start a service on its own if its IP address matters. Containers that start together may get
+    // each other's addresses.
     let has_known_address = |name: &str| {
         release.containers(name).any(LocalContainer::is_up) || changes.has_neighbours(name)
     };
@@ -255,7 +256,7 @@ fn next_services<'a>(
             awaits_backup,
             work.action != Action::Start,
             // Replace the project's entry point (a service with a fixed host port) last. It may
-            // call any other service, but its config file with that list is not visible here.
+            // call any other service, since its config file, which lists them, is not visible here.
             release.service(name).has_fixed_port(),
         ]
     };

@@ -33,7 +33,7 @@ pub(super) struct BuildOverrides {
 }
 
 /// Writes the temporary Dockerfiles and the Compose file that selects them. Returns `None` if no
-/// build can see a stored variable.
+/// build context contains the stored variables, so that nothing has to be excluded.
 pub(super) fn write_build_overrides(
     engine: &DockerEngine,
     project: &Project,

@@ -17,8 +17,9 @@ use crate::{compose_cli::variables::UNSET_WARNING_SUFFIX, console::Console};
 /// end.
 const BUFFERED_LINES_MAX: usize = 2000;
 
-/// Runs Compose without a timeout. A terminal shows only the latest line. A pipe gets all lines
-/// once an uncached build step runs, so that CI keeps the log of a real build.
+/// Runs a Compose build or pull without a timeout. On a terminal, only the latest output line is
+/// shown. Otherwise all lines are printed once an uncached build step runs, so that CI keeps the
+/// log of a real build.
 pub(super) async fn run(
     mut command: Command,
     progress: &dyn Progress,
@@ -30,7 +31,7 @@ pub(super) async fn run(
         .stdout(input.try_clone()?)
         .stderr(input)
         .spawn()?;
-    // `command` holds the write end of the pipe, which would prevent EOF.
+    // Drop `command`, since it holds the write end of the pipe and would prevent EOF.
     drop(command);
     let mut output = BufReader::new(pipe::Receiver::from_owned_fd(output.into())?);
     let mut held = VecDeque::new();

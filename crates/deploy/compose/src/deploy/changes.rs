@@ -17,17 +17,19 @@ pub struct Changes {
     /// IDs of the containers that are to be replaced.
     pub outdated: BTreeSet<String>,
     pub options: DeployOptions,
-    /// The stage that `sidecar up` requested, or `None` to deploy the whole release.
+    /// The part of the deploy that `sidecar up` asked this host to run, or `None` to deploy the
+    /// whole release.
     pub stage: Option<Stage>,
     pub(crate) creates_network: bool,
     pub(crate) record: ReleaseRecord,
-    /// The services left unfinished by an earlier run that this run has resumed so far.
+    /// The services that an earlier run left unfinished and that this run has resumed so far.
     pub(crate) resumed: BTreeSet<String>,
     /// The snapshots of old containers that an earlier run left for a rollback.
     pub(crate) snapshots: Vec<Snapshot>,
     /// The listening TCP sockets of the containers whose processes are visible, by their IDs.
     pub(crate) listeners: HashMap<String, Vec<SocketAddr>>,
-    /// The highest acceptable error rate of each watched service.
+    /// The highest acceptable error rate for each service whose traffic is monitored after its
+    /// replacement.
     pub(crate) error_limits: HashMap<String, f64>,
     /// Restarts that do not count as crashes, as (container ID, restart count).
     pub(crate) tolerated_restarts: BTreeSet<(String, u64)>,
@@ -59,15 +61,16 @@ pub(crate) struct SharedNetwork {
     pub(crate) subnets: Vec<IpNet>,
     /// The service's IP addresses in this network.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Whether the service has been down, in which case neighbours may have cached other addresses.
+    /// Whether the service has been down, in which case its callers may have cached addresses other
+    /// than `addresses`.
     pub(crate) was_down: bool,
     /// The IDs of the forwarder containers from earlier deploys. Each forwards a temporary IP
     /// address to the service.
     pub(crate) forwarders: Vec<String>,
     /// The IP addresses of the `forwarders`, and of the temporary containers of this deploy.
     pub(crate) temporary_addresses: BTreeSet<IpAddr>,
-    /// The number of forwarders that the service may have. Each takes an address that a container
-    /// may need.
+    /// Maximum number of forwarder containers for the service. It is limited because each takes an
+    /// IP address that another container may need.
     pub(crate) forwarders_max: usize,
 }
 

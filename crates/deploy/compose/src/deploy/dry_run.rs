@@ -22,8 +22,9 @@ use crate::{
     project::{LocalContainer, Project},
 };
 
-/// Finds the outdated containers. If `has_provided_images` is false, a missing image is one that
-/// will still be built or pulled.
+/// Finds the outdated containers with a Compose dry run. `has_provided_images` says whether images
+/// were already built and pulled. If not, a container whose new image is missing counts as
+/// outdated.
 pub(super) async fn predict_changes(
     engine: &DockerEngine,
     release: &Release<'_>,
@@ -47,11 +48,12 @@ pub(super) async fn predict_changes(
     for name in &services {
         let count = release.containers(name).count();
         if !has_provided_images && count > 0 && image_id(engine, release, name).await.is_none() {
-            // Compose cannot simulate a replacement without the image. Scaling to zero also marks
-            // the containers as outdated.
+            // Compose cannot simulate a replacement without the image. Simulate scaling to zero
+            // instead, which also makes the containers show up as outdated.
             line.args.push(format!("--scale={name}=0"));
         } else if count > release.replicas(name) && release.service(name).container_name.is_none() {
-            // Compose would remove surplus containers, and not say whether they are outdated.
+            // Keep the current number of containers. Otherwise Compose would remove the surplus
+            // ones without saying whether they are outdated.
             line.args.push(format!("--scale={name}={count}"));
         }
     }
@@ -63,8 +65,9 @@ pub(super) async fn predict_changes(
         )
     })?;
     let mut changes = match parse_dry_run_output(&report, &compared) {
-        // Compose mentions no container if the only running one has exited since the deploy listed
-        // it.
+        // The output mentions no container if the only running one has exited since the deploy
+        // listed it. Inspect the containers again, and parse the output against their current
+        // state.
         Err(_) if !report.contains("Container ") => {
             let present = try_join_all(
                 compared
@@ -76,8 +79,9 @@ pub(super) async fn predict_changes(
         }
         result => result?,
     };
-    // Compose versions that hash dependencies also list the dependents of a changed service. Those
-    // call it through a stand-in, so they need no replacement.
+    // Compose versions that hash dependencies also report the dependents of a changed service as
+    // outdated. Dependents call that service through a stand-in, so keep those that are otherwise
+    // unchanged.
     if engine.hashes_dependencies {
         for container in compared {
             if changes.outdated.contains(&container.id)
@@ -90,8 +94,9 @@ pub(super) async fn predict_changes(
     Ok(changes)
 }
 
-/// Whether a stage can skip the dry run. The preflight dry run covered images, networks and
-/// volumes, and the config hashes cover everything that a stage can change.
+/// Whether all `containers` are known to be up to date, so that this stage of `sidecar up` can skip
+/// the dry run. The preflight dry run already compared images, networks and volumes, and the config
+/// hashes cover everything that can have changed since.
 fn are_known_to_be_current(release: &Release<'_>, containers: &[&LocalContainer]) -> bool {
     let plan = release.plan;
     let Some(outdated) = plan
@@ -109,8 +114,9 @@ fn are_known_to_be_current(release: &Release<'_>, containers: &[&LocalContainer]
         })
 }
 
-/// Returns an override for the secrets and configs that Compose copies into a container, which the
-/// dry run of version 2.26 fails to simulate. Their contents are no part of a service's hash.
+/// Returns a Compose override that removes the secrets and configs that Compose copies into
+/// containers. The dry run of Compose 2.26 fails on them. Their contents do not affect a service's
+/// config hash.
 fn override_without_copied_files(project: &Project) -> String {
     let mut text = String::new();
     for (section, declared) in [("secrets", &project.secrets), ("configs", &project.configs)] {

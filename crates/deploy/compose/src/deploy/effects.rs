@@ -22,8 +22,8 @@ use crate::{
 
 /// Docker operations on the containers of one project on this host.
 pub trait Engine {
-    /// A container that only reserves IP addresses. It exits when the deploy command does, at the
-    /// latest.
+    /// Handle to a container that only reserves IP addresses. The container exits no later than the
+    /// deploy command.
     type Placeholder;
 
     /// The containers of a service, running or not.
@@ -51,8 +51,8 @@ pub trait Engine {
     async fn has_image_of(&self, container: &LocalContainer) -> bool;
     async fn take_snapshot(&self, container: &LocalContainer) -> Result<Snapshot, Error>;
     /// Recreates a container from a snapshot, and returns its ID. `returned` maps the old IDs of
-    /// already restored containers to their new IDs, since this container may join one of them.
-    /// This container's IDs are added.
+    /// already restored containers to their new IDs, since this container may share a namespace
+    /// with one of them. This container's old and new ID are added to the map.
     async fn restore_snapshot(
         &self,
         snapshot: &Snapshot,
@@ -66,12 +66,14 @@ pub trait Engine {
         network: &str,
     ) -> Result<(Self::Placeholder, Vec<IpAddr>), Error>;
     async fn stop_placeholder(&self, placeholder: Self::Placeholder);
-    /// Creates the image of forwarders, unless it exists.
+    /// Creates the image for forwarder containers, unless it exists.
     async fn ensure_forwarder_image(&self) -> Result<(), Error>;
-    /// Starts a forwarder at the lowest free address of its network.
+    /// Starts a forwarder: a container that takes over a service's temporary IP address and
+    /// forwards its connections. It gets the lowest free address of its network.
     async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error>;
     async fn store_record(&self, record: &ReleaseRecord) -> Result<(), Error>;
-    /// Applies `event` to the bind-mounted files that `sidecar up` uploaded for these services.
+    /// Updates the bind-mounted files that `sidecar up` uploaded for these services, as the deploy
+    /// phase `event` requires.
     fn update_mounted_files(&self, services: &[&str], event: DeployPhase) -> Result<(), Error>;
 }
 
@@ -106,8 +108,8 @@ pub trait Agent {
     async fn undrain(&self, id: &str) -> Result<(), Error>;
     /// Waits until all hosts route to an instance.
     async fn wait_until_routed(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
-    /// Withholds traffic for a few seconds from the service's local instances that are not in
-    /// `except`, as long as some instance can take it.
+    /// Stops routing to the service's local instances for a few seconds, except those in `except`.
+    /// The hold applies only while some other instance can take the traffic.
     async fn hold_traffic(&self, service: &str, except: &[&str]) -> Result<(), Error>;
     async fn end_hold(&self, service: &str) -> Result<(), Error>;
     /// Makes one attempt to take or renew the cluster's lock for replacing a service.

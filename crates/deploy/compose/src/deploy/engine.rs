@@ -111,7 +111,9 @@ impl Engine for DockerEngine {
 
     async fn up(&self, services: &[&str], mut existing: RecreatePolicy) -> Result<(), Error> {
         if self.hashes_dependencies {
-            // The dependencies are already deployed, so `up --no-start` leaves them unchanged.
+            // First create the containers without `--no-deps`, which would give them a different
+            // config hash in this Compose version. The dependencies are already deployed, so `up
+            // --no-start` leaves them unchanged.
             self.run_up(&["--no-start"], services, existing).await?;
             if matches!(
                 existing,
@@ -214,7 +216,8 @@ impl Engine for DockerEngine {
 
     async fn store_record(&self, record: &ReleaseRecord) -> Result<(), Error> {
         let store = PlacementStore::open(&self.docker, &self.project).await?;
-        // No placement is stored, and the command has already warned about that.
+        // Without a stored placement there is nowhere to put the record. The command has already
+        // warned about that.
         let Some(mut body) = store.body().cloned() else {
             return Ok(());
         };

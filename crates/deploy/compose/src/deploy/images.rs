@@ -76,7 +76,7 @@ impl ImageProvider<'_> {
             before.extend(image.map(|image| (*name, image)));
         }
         let outcome = self.run_compose(BUILD_ACTION, &arguments, services).await;
-        // A failed build may have finished some of its images.
+        // Record the build even if it failed, since it may have finished some of its images.
         self.console.warn_if_failed(self.record_build(before).await);
         outcome.map_err(|error| error.problem.with_code(Code::BuildFailed).into())
     }
@@ -123,9 +123,9 @@ impl ImageProvider<'_> {
         engine.store_record(&record).await
     }
 
-    /// Whether an image came from a registry. Normally only pulled images have a digest. The
-    /// containerd store gives built images one too, so with that store Compose's project label
-    /// identifies them.
+    /// Whether an image came from a registry. Normally only pulled images have a digest. With the
+    /// containerd store, built images have one too, and are recognised by Compose's project label
+    /// instead.
     async fn was_pulled(&self, image: &Image) -> bool {
         let has_digest = image.repo_digests.iter().flatten().next().is_some();
         let has_classic_store = async || {
@@ -158,7 +158,8 @@ impl ImageProvider<'_> {
         if !options.no_build {
             return Ok(());
         }
-        // Compose ignores a failed pull of an image that it could build.
+        // Warn about images that are still missing: Compose ignores a failed pull if it could build
+        // the image instead.
         for name in services {
             if image_id(self.engine, self.release, name).await.is_none() {
                 let warning =
@@ -167,7 +168,8 @@ impl ImageProvider<'_> {
             }
         }
         let tags = stored_record(self.engine).await?.overwritten_tags;
-        // The built image can still run, so a failure gets only the warning below.
+        // Pull again the tags that a local build has overwritten. If that fails, the built image
+        // can still run, so the failure only causes the warning below.
         if self
             .run_compose(
                 PULL_ACTION,

@@ -39,8 +39,8 @@ pub async fn collect_changes(
             changes.listeners.insert(container.id.clone(), listeners);
         }
     }
-    // Even without outdated containers, addresses can change: a stopped service may start, or a
-    // direct service may get an ingress.
+    // IP addresses can change even if no container is outdated. A stopped service may start, or a
+    // `SidecarDirect` service may get an ingress (a stand-in for its published ports).
     let may_change_address = |name: &str| {
         let is_down = !release.containers(name).any(LocalContainer::is_up);
         release.has_direct_callers(name)

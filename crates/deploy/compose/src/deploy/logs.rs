@@ -27,7 +27,7 @@ pub async fn last_lines(docker: &DockerClient, id: &str) -> Vec<String> {
 /// is split into its lines.
 pub fn collect_secrets(project: &Project) -> Vec<String> {
     let mut values = project.confidential_values.clone();
-    // An image tag is not secret, and shows which version failed.
+    // Do not mask image tags: they are not secret, and they show which version failed.
     values.retain(|value| {
         let mut images = project.services.values().flat_map(|service| &service.image);
         !images.any(|image| image.ends_with(&format!(":{value}")))

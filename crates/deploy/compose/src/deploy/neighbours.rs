@@ -69,8 +69,8 @@ pub(super) async fn find_shared_networks(
     Ok(shared)
 }
 
-/// Returns how many more forwarders fit in a network. Together they may take half of its free
-/// addresses.
+/// Returns how many more forwarder containers fit in a network. Together they may take half of its
+/// free IP addresses.
 fn forwarder_capacity(network: &Network, members: &[&Container]) -> usize {
     let ranges = network
         .pools()
@@ -108,9 +108,9 @@ pub(crate) fn last_addresses(
     }
 }
 
-/// Whether the service's last IP addresses are known for certain. If it is down now, a restart
-/// since the last deploy may have changed them, and the lowest free addresses are as good a guess
-/// as the recorded ones.
+/// Whether the service's last IP addresses are known for certain. They may not be if the service is
+/// down now, since a restart after the last deploy could have changed them. The recorded addresses
+/// are then no better a guess than the lowest free ones.
 fn are_addresses_certain(release: &Release<'_>, record: &ReleaseRecord, service: &str) -> bool {
     let mut containers = release.containers(service);
     release.has_direct_callers(service)
@@ -123,8 +123,9 @@ fn are_addresses_certain(release: &Release<'_>, record: &ReleaseRecord, service:
 fn has_been_down(release: &Release<'_>, record: &ReleaseRecord, service: &str) -> bool {
     let mut containers = release.containers(service).peekable();
     if let Some(pending) = record.pending_addresses.get(service) {
-        // A container that restarted after the unfinished deploy may have cached the IP address of
-        // a temporary container.
+        // If the service has not got all its old addresses back after an unfinished deploy, count
+        // it as down. A caller that restarted meanwhile may have cached the address of a temporary
+        // container.
         let is_held = |address| {
             containers
                 .clone()
@@ -145,7 +146,9 @@ fn may_cache_address(release: &Release<'_>, container: &Container, service: &str
         return false;
     }
     if label("com.docker.compose.project") == Some(&release.project.name) {
-        // Exclude an ingress (a stand-in with an owner): it is only called on its published ports.
+        // Containers in the project may cache the address of a stand-in. The exception is an
+        // ingress, a stand-in for a local service's published ports, which is called only on those
+        // ports.
         let is_stand_in = release.owning_service(service).is_none()
             && release.containers(service).all(|old| old.is_stand_in);
         return (is_stand_in || release.has_direct_callers(service))

@@ -32,8 +32,8 @@ pub(crate) struct PortUse {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct RequiredPorts {
     all: Ports,
-    /// At least one of these ports must be open. Used when the history does not show which one
-    /// matters.
+    /// At least one of these ports must be open. Used when the previous release does not show which
+    /// port clients need.
     one_of: Ports,
     /// Whether the container must listen on at least one port.
     any: bool,
@@ -72,8 +72,8 @@ impl PortUse {
                 .first()
                 .is_some_and(|port| *port < FIRST_EPHEMERAL_PORT)
         {
-            // It is unknown which port matters: the record of calls may have been lost in a
-            // restart.
+            // Require any one of the ports, since it is unknown which one matters: a restart may
+            // have lost the record of which ports received calls.
             &added | &kept
         } else {
             Ports::new()
@@ -135,7 +135,7 @@ pub(crate) fn reachable_ports(listeners: &[SocketAddr]) -> Ports {
     reachable.map(SocketAddr::port).collect()
 }
 
-/// Describes the open ports as a predicate, such as "listens on port 80".
+/// Describes the open ports as a phrase for a message, such as "listens on port 80".
 pub(crate) fn describe_listening(open: &Ports) -> String {
     if open.is_empty() {
         return "does not listen on any port".to_owned();

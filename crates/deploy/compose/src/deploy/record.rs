@@ -1,4 +1,5 @@
-//! The record of earlier releases on this host, kept in the stored placement. Does no I/O.
+//! What earlier deploys on this host recorded for later ones, such as each service's ports and IP
+//! addresses. It is stored together with the placement. Does no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,8 +19,9 @@ pub struct ReleaseRecord {
     /// The ports of each service's last working release. The next release is checked against them,
     /// even if no old container is left.
     pub(crate) ports: BTreeMap<String, PortUse>,
-    /// The services whose new containers have neither passed nor been rolled back. Each has the IDs
-    /// of its *predecessors*: the containers that served before, which a rollback restores.
+    /// The services whose new containers have neither passed their checks nor been rolled back.
+    /// Each maps to the IDs of its *predecessors*: the containers that served before, which a
+    /// rollback restores.
     pub(crate) unfinished: BTreeMap<String, Vec<String>>,
     /// The last IP addresses of each service. Docker forgets them when a container stops.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -1,4 +1,5 @@
-//! A release as this host sees it, and the kinds of steps that lead to it. Does no I/O.
+//! Describes a release (the version of a project that this host is to run), and the kinds of steps
+//! that deploy it. Does no I/O.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -18,7 +19,7 @@ use crate::{
     project::{ComposeService, LocalContainer, Project, mount::Persistence},
 };
 
-/// The project as it is to run on this host.
+/// The version of a project that this host is to run.
 #[derive(Debug, Clone, Copy)]
 pub struct Release<'a> {
     pub plan: &'a Plan<'a>,
@@ -162,7 +163,8 @@ impl<'a> Release<'a> {
         self.plan.is_direct(name) || self.plan.was_direct(name)
     }
 
-    /// Whether the service's IP addresses are recorded, in case it is down at the next deploy.
+    /// Whether the deploy records the service's IP addresses, so that the next deploy knows them
+    /// even if the service is down then.
     pub(super) fn records_addresses(&self, name: &str) -> bool {
         self.has_direct_callers(name) || (self.plan.local.contains(name) && !self.is_job(name))
     }
@@ -250,8 +252,8 @@ impl<'a> Release<'a> {
         tcp.map(|(_, port)| port).collect()
     }
 
-    /// Returns the ports that a container listens on. If its sockets are not visible, uses the
-    /// ports known for its instance.
+    /// Returns the ports that a container listens on. If its sockets are not visible, returns the
+    /// ports of its instance in the catalog.
     pub(super) fn open_ports(
         &self,
         container: &LocalContainer,

@@ -127,7 +127,7 @@ impl<'a> RequestTarget<'a> {
     /// # Errors
     /// When the target is not valid for a server behind a proxy.
     pub(super) fn parse(target: &'a str, is_options: bool) -> Result<Self, RequestRejection> {
-        // A fragment does not concern the server.
+        // Strip any `#fragment`, which is not meant for the server.
         let target = target.split('#').next().unwrap_or_default();
         if target.starts_with('/') || (is_options && target == "*") {
             return Ok(Self {
@@ -162,7 +162,8 @@ impl<'a> RequestTarget<'a> {
         if authority.is_some_and(|authority| authority.contains('@')) {
             return Err(RequestRejection::BadTarget);
         }
-        // Only `OPTIONS *` and paths remain; a target such as `host:80` has no path.
+        // Accept only paths and `OPTIONS *`. This rejects a target without a path, such as
+        // `host:80`.
         let path = match uri.path_and_query().map(PathAndQuery::as_str) {
             Some(path) if path.starts_with('/') => path,
             Some("*") if is_options => "*",
@@ -251,7 +252,7 @@ fn append_list_item(fields: &mut HeaderMap, name: HeaderName, value: HeaderValue
     let mut list = values.join(&b", "[..]);
     list.extend_from_slice(b", ");
     list.extend_from_slice(value.as_bytes());
-    // Valid values joined by commas are a valid value.
+    // This cannot fail: valid header values joined by commas form a valid value.
     if let Ok(list) = HeaderValue::from_maybe_shared(bytes::Bytes::from(list)) {
         fields.insert(name, list);
     }

@@ -1,5 +1,5 @@
-//! Header fields that matter to a proxy, and the rules for forwarding them: one table for all
-//! versions of HTTP. Pure.
+//! The header fields that a proxy treats specially, and the rules for forwarding them. All HTTP
+//! versions share these rules. No I/O.
 //!
 //! RFC 9110 sections 7.6 (forwarding) and 7.8 (upgrade).
 
@@ -8,7 +8,7 @@ pub(super) const VIA_HTTP_1_1: &str = "1.1 sidecar";
 pub(super) const VIA_HTTP_1_0: &str = "1.0 sidecar";
 pub(super) const VIA_HTTP_2: &str = "2 sidecar";
 
-/// Which of the header fields that matter to the proxy a field is, judging by its name.
+/// The header fields that the proxy treats specially, identified by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum HeaderKind {
     Authorization,
@@ -35,9 +35,9 @@ pub(super) enum HeaderKind {
 }
 
 impl HeaderKind {
-    /// Looks up a field by its name, in any case.
+    /// Classifies a header field by its name, ignoring case.
     pub(super) fn from_name(name: &[u8]) -> Self {
-        // The length alone excludes most other names.
+        // Match on the length first, so that the name is compared with few known names.
         let (known, field): (&[u8], _) = match name.len() {
             2 => (b"te", Self::Te),
             3 => (b"via", Self::Via),
@@ -128,13 +128,13 @@ pub(super) fn uses_max_forwards(method: &str) -> bool {
 
 /// Parses a number that consists of digits only.
 pub(super) fn parse_digits(text: &[u8]) -> Option<u64> {
-    // The standard parser also accepts a plus sign.
+    // Require a leading digit, since `str::parse` would also accept a plus sign.
     text.first().filter(|byte| byte.is_ascii_digit())?;
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Returns whether a request may be sent again when it is unknown whether it has arrived (RFC 9110,
-/// 9.2.2).
+/// Returns whether `method` is idempotent, so that a request can be retried even if the server may
+/// already have received it (RFC 9110, 9.2.2).
 pub(super) fn is_idempotent(method: &str) -> bool {
     matches!(
         method,

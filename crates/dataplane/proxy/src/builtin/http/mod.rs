@@ -44,8 +44,8 @@ use super::{
     tcp::connection::{self, Caller},
 };
 
-/// Maximum length of a message head, in bytes. Services send up to some 64 KiB, in cookies and
-/// security policies.
+/// Maximum length of a message head, in bytes. Real services send heads of up to about 64 KiB,
+/// mostly cookies and security policies.
 const HEAD_BYTES_MAX: usize = 256 * 1024;
 /// Lingering close: how long to keep reading after the final response, so that a reset does not
 /// discard it while the client is still sending. `LINGER_IDLE_TIMEOUT` limits the time without new

@@ -1,9 +1,9 @@
-//! Other protocols at a port in http mode, such as a database whose container has no label
-//! ProxyMode. Their connections are relayed as in tcp mode.
+//! Handles non-HTTP traffic on a port in http mode, such as that of a database whose container
+//! lacks the `ProxyMode` label. These connections are relayed as in tcp mode.
 //!
-//! A client that speaks first is recognised by its first token. If the client stays silent, the
-//! protocol may be one where the server speaks first, as in MySQL and SMTP. The proxy then connects
-//! to an endpoint and waits for either side.
+//! If the client speaks first, its first token shows whether it uses HTTP. If the client stays
+//! silent, the protocol may be one where the server speaks first, as in MySQL and SMTP. The proxy
+//! then connects to an endpoint and waits for either side to send data.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -26,9 +26,9 @@ use crate::builtin::{
 /// long.
 const HTTP_RESPONSE_PREFIX: [u8; 5] = *b"HTTP/";
 
-/// Returns whether a client's first bytes cannot be an HTTP request. The first token of a request,
-/// its method, ends with a space. Other whitespace is left to the parser, since some servers accept
-/// it there.
+/// Returns whether a client's first bytes cannot be an HTTP request. A request starts with a method
+/// followed by a space. If other whitespace follows the method, the decision is left to the HTTP
+/// parser, since some servers accept that.
 pub(super) fn is_non_http(bytes: &[u8]) -> bool {
     let Some(end) = bytes.iter().position(|byte| !byte.is_ascii_graphic()) else {
         return false;
@@ -42,8 +42,9 @@ pub(super) fn is_non_http(bytes: &[u8]) -> bool {
     }
 }
 
-/// Connects a silent client to an endpoint, and relays their bytes if the endpoint speaks first.
-/// Otherwise returns the client.
+/// Handles a client that has sent nothing yet. Connects to an endpoint, and relays the connection
+/// if the endpoint speaks first. Otherwise returns the client's stream to the caller, or `None` if
+/// both sides stay silent until the timeout.
 pub(super) async fn serve_silent_client(
     client: TcpStream,
     caller: Caller,
@@ -71,7 +72,7 @@ pub(super) async fn serve_silent_client(
     byte_counters(&port.counts, selected.upstream())
         .1
         .add(beginning.len());
-    // A write error is ignored here, since the relay runs into it too.
+    // Ignore a write error: the relay below hits the same error and handles it.
     let _ = Socket::Tcp(&client).write(&beginning).await;
     connection::relay(client, endpoint, &selected, call, port, shared).await;
     None

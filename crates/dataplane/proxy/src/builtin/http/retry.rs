@@ -42,7 +42,7 @@ use crate::{
 pub(super) enum AttemptError {
     /// Nothing was sent: the request can be sent elsewhere.
     Unsent,
-    /// Like `Unsent`, because the endpoint's host does not respond.
+    /// Nothing was sent, because the endpoint's host does not respond.
     HostUnreachable,
     /// The connection accepts no more requests and has not processed this one. Another connection
     /// to the same endpoint may work.
@@ -52,7 +52,7 @@ pub(super) enum AttemptError {
     Delayed(Duration),
     /// The connection ended after part of the request may have been sent.
     Lost,
-    /// Like `Lost`, because the endpoint's host acknowledges nothing.
+    /// The request may have been sent, but the endpoint's host has stopped acknowledging data.
     Vanished,
     /// A retry would not help, so the request ends with this error.
     Final(ProxyError),
@@ -81,7 +81,7 @@ pub(super) struct Attempt<'a> {
     pub(super) shared: &'a ProxyState,
     pub(super) selected: SelectedEndpoint,
     pub(super) begun: Instant,
-    /// Whether the request may be sent again when it is unknown whether it has arrived.
+    /// Whether the request is safe to retry even if an endpoint may already have received it.
     pub(super) is_repeatable: bool,
     /// Whether the request is retried on another endpoint if this one does not respond to it.
     pub(super) may_repeat: bool,
@@ -106,7 +106,8 @@ impl Attempt<'_> {
     pub(super) fn record_failure(&self, failure: AttemptError, is_fresh: bool) -> AttemptError {
         let pool = &self.port.pool;
         match failure {
-            // The connection was closed while idle, which does not count against the endpoint.
+            // The pooled connection was closed while idle. That is not counted as a failure of the
+            // endpoint.
             AttemptError::Unsent if !is_fresh => {
                 self.upstream().h1_pool.close_unauthenticated();
                 return AttemptError::Stale;
@@ -138,7 +139,7 @@ pub(super) struct RetryState<'a> {
     pub(super) port: &'a ServedPort,
     shared: &'a ProxyState,
     pub(super) started: Instant,
-    /// Whether the request may be sent again when it is unknown whether it has arrived.
+    /// Whether the request is safe to retry even if an endpoint may already have received it.
     is_repeatable: bool,
     /// Time at which the next attempt starts.
     now: Instant,
@@ -150,7 +151,8 @@ pub(super) struct RetryState<'a> {
     lost: Vec<Destination>,
     /// Whether the request has used up its one retry after a lost connection.
     was_repeated: bool,
-    /// Whether the only endpoints left are those that have already lost the request.
+    /// Whether the request is being retried on an endpoint from `lost`, because no other endpoint
+    /// is left.
     is_last_resort: bool,
     wait: ClientWait,
     sticky: Option<StickyRequest>,
@@ -192,7 +194,8 @@ impl<'a> RetryState<'a> {
         });
     }
 
-    /// Returns the fields that set a cookie in the response to an attempt, if the client needs one.
+    /// Returns the response headers that set the sticky-session cookie for this attempt's endpoint,
+    /// if the client needs that cookie.
     pub(super) fn sticky_cookie_headers(
         &self,
         attempt: &Attempt<'_>,
@@ -225,7 +228,8 @@ impl<'a> RetryState<'a> {
             .authenticated_upstream
             .take()
             .and_then(SelectedEndpoint::reselect);
-        // A lost connection is no reason to leave the instance that has the session.
+        // A sticky request may return to an endpoint in `lost`: a broken connection is no reason to
+        // leave the instance that has the client's session.
         let sticky = || pool.pick_sticky(self.sticky.as_ref()?.affinity, &self.tried);
         let mut selected = bound
             .or_else(sticky)
@@ -350,7 +354,7 @@ impl<'a> RetryState<'a> {
                     // Several hosts can go down together, so every endpoint is tried.
                     self.is_last_resort
                 } else {
-                    // The request may be the cause of the loss, so it is repeated only once.
+                    // Retry only once, since the request itself may have crashed the instance.
                     let was_repeated = self.was_repeated;
                     self.was_repeated = true;
                     was_repeated

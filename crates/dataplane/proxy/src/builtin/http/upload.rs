@@ -36,8 +36,8 @@ const WANTED_BODY_BYTES_MIN: u64 = 1 << 20;
 /// since an endpoint that never reads it looks like one that is busy.
 const STALL_WARNING_AFTER: Duration = Duration::from_secs(8);
 
-/// Returns whether a response with this status accepts the request, so that the endpoint may need
-/// all of its body.
+/// Returns whether `status` is 2xx. After such a response, the endpoint may still need the whole
+/// request body.
 pub(super) fn is_success(status: u16) -> bool {
     status / 100 == 2
 }
@@ -61,10 +61,11 @@ pub(super) enum UploadEnd {
     /// The endpoint has closed its connection, and does not want the rest. The client is still
     /// sending.
     Declined,
-    /// The client does not send the rest, or the endpoint leaves it unread after a rejection.
+    /// The client did not send the rest of the body, or the endpoint stopped reading it after an
+    /// error response.
     Abandoned,
-    /// The endpoint has accepted the request but did not get all of it. The client must not take
-    /// that for a success.
+    /// The endpoint responded with a success status, but did not receive the whole body. The client
+    /// must not see this as a success.
     Lost,
 }
 
@@ -85,8 +86,9 @@ impl<'a> Upload<'a> {
         Self { sending, progress }
     }
 
-    /// Polls the upload and `work` concurrently. While the body is being sent, it is polled first.
-    /// Afterwards the client is polled only if `work` is pending.
+    /// Polls the upload and `work` concurrently. While the body is being sent, the upload is polled
+    /// first. After that, the upload only watches for a client disconnect, and is polled only if
+    /// `work` is pending.
     pub(super) fn poll_alongside<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -118,8 +120,8 @@ impl<'a> Upload<'a> {
         })?
     }
 
-    /// Sends the rest of the body after the end of a response with this `status`, until no data
-    /// moves for `pause_max`.
+    /// Sends the rest of the request body after a response with this `status` has ended. Gives up
+    /// if no data is sent for `pause_max`.
     pub(super) async fn finish(
         &mut self,
         status: u16,
@@ -236,7 +238,7 @@ impl UploadProgress {
         self.may_be_declined.store(true, Relaxed);
     }
 
-    /// Records the end of the body.
+    /// Records that sending the body has ended with `outcome`.
     ///
     /// # Errors
     /// When the client aborted the upload. A write error is not reported, since an endpoint that
@@ -250,13 +252,13 @@ impl UploadProgress {
         }
     }
 
-    /// Returns whether the endpoint has all of the body, or accepts no more.
+    /// Returns whether sending has stopped, because the body is complete or the transfer failed.
     pub(super) fn has_ended(&self) -> bool {
         self.has_ended.load(Relaxed)
     }
 
-    /// Returns whether the client has closed its half. An endpoint that then aborts its response is
-    /// not at fault.
+    /// Returns whether the client has closed or half-closed its connection. If the endpoint then
+    /// aborts its response, that is not counted as the endpoint's failure.
     pub(super) fn has_client_left(&self) -> bool {
         self.has_given_up.load(Relaxed) || self.is_half_closed.load(Relaxed)
     }

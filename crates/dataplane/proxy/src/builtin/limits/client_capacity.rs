@@ -34,8 +34,8 @@ pub(in crate::builtin) fn idle_tunnels_max(descriptors: usize) -> usize {
     descriptors / SPARE_DESCRIPTORS_DIVISOR / 2
 }
 
-/// Maximum number of concurrent inbound tunnel handshakes. Each host may run 64, and each handshake
-/// takes about 20 kB.
+/// Maximum number of concurrent inbound tunnel handshakes. For scale: each peer host starts up to
+/// 64 at once, and each takes about 20 kB of memory.
 pub(in crate::builtin) fn handshakes_max(descriptors: usize) -> usize {
     (descriptors / SPARE_DESCRIPTORS_DIVISOR).clamp(256, 4096)
 }
@@ -48,7 +48,7 @@ fn clients_max(descriptors: usize, ports: usize) -> usize {
     left.max(descriptors / 8).max(1)
 }
 
-/// Permits for clients, as many as the descriptors allow.
+/// Semaphore that limits the number of concurrent clients to what the file descriptor limit allows.
 #[derive(Debug)]
 pub(in crate::builtin) struct ClientCapacity {
     pub(in crate::builtin) permits: Arc<Semaphore>,
@@ -78,8 +78,8 @@ impl ClientCapacity {
         capacity
     }
 
-    /// Adapts the number of permits to the number of open ports. If it shrinks, permits that are in
-    /// use are withdrawn by a later call. Only one task may call this.
+    /// Resizes the semaphores for this number of open ports. Permits that are in use cannot be
+    /// withdrawn now; a later call withdraws them. Only one task may call this.
     pub(in crate::builtin) fn adjust_for_ports(&self, ports: usize) {
         let wanted = clients_max(self.descriptors, ports).min(self.configured);
         resize_semaphore(&self.permits, &self.size, wanted);
@@ -90,8 +90,8 @@ impl ClientCapacity {
         );
     }
 
-    /// Waits until an HTTP/2 client may open an additional connection to an endpoint. Some permits
-    /// are never used for these, so they cannot starve new clients.
+    /// Waits until an HTTP/2 client may open an additional connection to an endpoint. Such
+    /// connections may take only a share of the permits, so that they cannot starve new clients.
     pub(in crate::builtin) async fn acquire_extra_connection(
         &self,
     ) -> Option<[OwnedSemaphorePermit; 2]> {
@@ -101,7 +101,7 @@ impl ClientCapacity {
         Some([further, permit])
     }
 
-    /// Number of clients served at a time.
+    /// Returns the maximum number of concurrent clients.
     pub(in crate::builtin) fn max_clients(&self) -> usize {
         self.size.load(Relaxed)
     }

@@ -67,7 +67,8 @@ impl PortRange {
         Self::parse(&read("port_range")?, &read("reserved_ports")?)
     }
 
-    /// Parses texts such as `32768 60999` and `40000,50000-50100`.
+    /// Parses the kernel's port range, such as `32768 60999`, and its reserved ports, such as
+    /// `40000,50000-50100`.
     fn parse(range: &str, reserved: &str) -> Option<Self> {
         let ports = |text: &str| {
             let mut numbers = text.trim().split(['-', '\t', ' ']).map(str::parse);

@@ -34,11 +34,11 @@ pub struct BuiltinOptions {
 /// Limits and timeouts of the data plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProxyLimits {
-    /// Connect timeout of an endpoint while another is left to try; 800 ms. Linux retransmits a
-    /// lost SYN after 1 s: a longer timeout gains nothing before that.
+    /// Connect timeout while other endpoints are left to try; 800 ms. Linux retransmits a lost SYN
+    /// only after 1 s, so a timeout between 800 ms and 1 s would gain nothing.
     pub connect_timeout: Duration,
-    /// Connect timeout of the last endpoint; 4 s, so that two lost packets (Linux retransmits the
-    /// SYN after 1 s and after 3 s) cost time and not the connection.
+    /// Connect timeout when no other endpoint is left to try; 4 s. This tolerates two lost packets,
+    /// since Linux retransmits the SYN after 1 s and after 3 s.
     pub connect_timeout_last: Duration,
     /// Time after which no further endpoint is tried for a connection; 10 s.
     pub connect_deadline: Duration,
@@ -52,9 +52,9 @@ pub struct ProxyLimits {
     /// zero for none. The response itself may take any time, and so may the beginning of a gRPC
     /// stream.
     pub response_timeout: Duration,
-    /// How long an endpoint's host may leave a request that cannot be retried unacknowledged; 18 s.
-    /// Retransmission intervals double, so an outage of 8 s can delay the acknowledgement by twice
-    /// that. A request that can be retried fails earlier: see
+    /// TCP user timeout for a request that cannot be retried: how long the endpoint's host may fail
+    /// to acknowledge it; 18 s. This survives an outage of 8 s, which can delay the ACK by 16 s
+    /// because retransmission intervals double. A request that can be retried fails earlier: see
     /// `socket_options::enable_fast_host_loss_detection`.
     pub unheard_max: Duration,
     /// Time limit for a client to send the head of a request; 60 s.

@@ -21,9 +21,11 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::{client_capacity::ClientCapacity, ephemeral_ports::PortRange};
 use crate::{builtin::cancel_flag::CancelFlag, lock};
 
-/// UDP sessions may use one in this many client permits and ephemeral ports.
+/// UDP sessions may use at most the client permits, and the ephemeral ports, divided by this
+/// number.
 const SESSION_LIMIT_DIVISOR: usize = 2;
-/// One in this many sessions is evicted when the host cannot provide a socket for a new one.
+/// When the host cannot provide a socket for a new session, the session count divided by this
+/// number is evicted.
 const EVICTION_BATCH_DIVISOR: usize = 8;
 
 #[derive(Debug)]
@@ -61,7 +63,7 @@ struct SessionTable {
     evicted_total: u64,
 }
 
-/// Sessions by [`SessionActivity::indexed_at`] and number.
+/// The sessions for one address, keyed by [`SessionActivity::indexed_at`] and session number.
 type SessionGroup = BTreeMap<(u64, u64), (Arc<SessionActivity>, OwnedSemaphorePermit)>;
 
 impl SessionBudget {
@@ -104,8 +106,8 @@ impl SessionBudget {
         })
     }
 
-    /// Evicts some sessions, for when other processes have left fewer sockets than the budget
-    /// allows.
+    /// Evicts a fraction of the sessions. Called when the host cannot provide a socket although the
+    /// budget is not exhausted, because other processes use the ports or descriptors.
     pub(in crate::builtin) fn evict_batch(&self) {
         let mut table = lock(&self.table);
         for _ in 0..table.count.div_ceil(EVICTION_BATCH_DIVISOR) {
@@ -144,11 +146,12 @@ impl SessionTable {
         self.evict_oldest(*address, u64::MAX)
     }
 
-    /// Evicts the session of a group that has been idle longest, unless it was used after `limit`.
+    /// Evicts the longest-idle session for `address`, unless it was last used after the time
+    /// `limit`. Returns its permit.
     fn evict_oldest(&mut self, address: SocketAddr, limit: u64) -> Option<OwnedSemaphorePermit> {
         let group = self.groups.get_mut(&address)?;
-        // Re-index sessions by their last use until the first one is up to date. The loop is
-        // bounded, since busy sessions are used again during the search.
+        // The group's sort keys may be older than `last_used`. Re-index the first session until its
+        // key is current. The loop is bounded, since busy sessions keep changing `last_used`.
         for _ in 0..group.len() {
             let first = group.first_entry()?;
             let ((filed, number), used) = (*first.key(), first.get().0.last_used.load(Relaxed));

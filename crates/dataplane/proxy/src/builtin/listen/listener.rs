@@ -46,13 +46,13 @@ pub(in crate::builtin) enum OpenSocket {
 }
 
 impl OpenSocket {
-    /// Returns the port number of the socket itself.
+    /// Returns the port number to which the socket is bound.
     pub(in crate::builtin) fn local_port(&self) -> u16 {
         let address = match self {
             Self::Tcp(socket) => socket.local_addr(),
             Self::Udp(socket) => socket.address(),
         };
-        // A bound socket has an address.
+        // `local_addr` does not fail for a bound socket, so the 0 is never used.
         address.map_or(0, |address| address.port())
     }
 }
@@ -216,8 +216,8 @@ pub(in crate::builtin) fn into_std(listener: Arc<TcpListener>) -> Option<std::ne
 #[derive(Debug, Clone)]
 pub(in crate::builtin) struct ConnectionGroup {
     cut: CancellationToken,
-    /// When notified, closes the connections that are open at that moment, in every group that
-    /// shares it.
+    /// When notified, closes the connections that are open at that moment. Several groups may share
+    /// this `Notify`.
     interruption: Arc<Notify>,
     watchers: TaskTracker,
 }
@@ -232,8 +232,8 @@ impl ConnectionGroup {
         }
     }
 
-    /// Adds a connection to the group. A separate task waits for the close signal, so that it costs
-    /// the connection nothing per request.
+    /// Adds a connection to the group. A separate task waits for the close signals, so that the
+    /// connection's own task need not poll them on every request.
     fn track(&self, connection: JoinHandle<()>) {
         let connection = AbortOnDropHandle::new(connection);
         let cut = self.cut.clone().cancelled_owned();
@@ -328,8 +328,8 @@ fn accept_now(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
     Some((client, address.as_socket()?))
 }
 
-/// Spawns a task that serves `client` until both sides have closed, either fails, or connections
-/// are cut off. A client that was still queued when its port was closed has no permit.
+/// Spawns a task that serves `client` until the connection ends or the proxy force-closes it.
+/// `permit` is `None` for a client that was accepted while its port was closing.
 fn start_connection(
     (client, address): (TcpStream, SocketAddr),
     port: &Arc<ServedPort>,

@@ -106,8 +106,8 @@ impl PortListeners {
         })
     }
 
-    /// Returns whether the status may differ from the `published` one, although the route is the
-    /// same.
+    /// Returns whether the port's status may differ from the `published` one. Route changes are not
+    /// checked.
     pub(in crate::builtin) fn has_changed(&self, published: Option<&PortStatus>) -> bool {
         match published {
             Some(published) => {
@@ -134,7 +134,7 @@ impl PortListeners {
         self.placement == PortPlacement::External
     }
 
-    /// Whether the last attempt to open a socket has failed.
+    /// Whether the port should have a socket but has none, because opening it failed.
     fn needs_socket(&self) -> bool {
         self.listener.is_none() && self.placement.preferred_interception().is_some()
     }
@@ -198,7 +198,8 @@ impl PortTable {
                 Some(route) => unplaced.extend(self.set_route(key, route).then_some(key)),
                 None => gone.extend(self.remove_route(key).then_some(key)),
             }
-            // Thousands of ports must not keep this thread from the requests of others.
+            // Yield, so that applying thousands of routes does not block the requests on this
+            // thread.
             consume_budget().await;
         }
         self.inherited = ListeningSockets::default();
@@ -392,9 +393,9 @@ impl PortTable {
         }
     }
 
-    /// Opens a port on the secondary address, but only while it is open on the primary one:
-    /// otherwise it would take `localhost` clients from the process that has the primary. Returns
-    /// the listener that is no longer needed.
+    /// Opens a port on the secondary address, but only while it is open on the primary address.
+    /// Otherwise the proxy would take `localhost` clients from the process that has bound the port
+    /// on the primary address. Returns the listener that is no longer needed.
     fn reconcile_secondary(&mut self, key: PortKey) -> Option<Listener> {
         let address = SocketAddr::new(self.secondary_bind?, key.1);
         let entry = self.entries.get_mut(&key)?;
@@ -460,7 +461,7 @@ impl PortTable {
         for ((_, number), entry) in &mut self.entries {
             let is_direct = |listener: &mut Listener| listener.intake == Intake::Direct;
             if let Some(mut listener) = entry.listener.take_if(is_direct) {
-                // The successor serves the clients that wait in the socket.
+                // Stop accepting. The next proxy serves the clients in the socket's listen queue.
                 listener.pause().await;
                 match listener.socket {
                     OpenSocket::Tcp(socket) => {

@@ -49,9 +49,9 @@ enum SteeringState {
 /// Where the kernel should deliver the traffic of a port.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum PortTarget {
-    /// To a socket with this interception mode and port number.
+    /// Deliver to the socket with this interception mode and local port number.
     Socket(Intake, u16),
-    /// Nowhere: the port's service has no instance.
+    /// There is no socket to deliver to, because the port's service has no instance.
     Vacant,
 }
 
@@ -75,7 +75,7 @@ impl SocketOpener {
         }
     }
 
-    /// Opens a socket. A redirected one gets its clients with the next
+    /// Opens the socket for a port. A redirected socket gets clients only after the next
     /// [`Self::sync_steering_and_redirects`].
     pub(super) fn open(
         &mut self,
@@ -110,8 +110,8 @@ impl SocketOpener {
         }
     }
 
-    /// Configures steering and redirects for all ports at once: a commit for each would take
-    /// seconds for a range of ports.
+    /// Configures BPF steering and nftables redirects for all ports at once. One nftables
+    /// transaction per port would take seconds for a large port range.
     pub(super) fn sync_steering_and_redirects(
         &mut self,
         ports: &[(PortKey, PortPlacement, PortTarget)],
@@ -131,7 +131,8 @@ impl SocketOpener {
                     needs_table = true;
                     number
                 }
-                // UDP senders may still have a NAT entry from an earlier redirect.
+                // Keep a directly bound UDP port in the targets, so that conntrack entries from an
+                // earlier redirect get cleaned up.
                 PortTarget::Socket(Intake::Direct, number) if port.0 == Protocol::Udp => number,
                 PortTarget::Socket(Intake::Direct, _) => continue,
                 PortTarget::Vacant => match self.interception_mode(placement) {

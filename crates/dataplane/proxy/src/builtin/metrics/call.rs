@@ -1,4 +1,4 @@
-//! Metrics of one call (a request or a connection) from start to end. Whatever happens, it counts
+//! Metrics of one call (a request or a connection) from start to end. Each call is counted exactly
 //! once, and as at most one error.
 
 use std::{
@@ -29,9 +29,10 @@ pub(in crate::builtin) struct CallTracker<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CallStage {
     Waiting,
-    /// Still waiting, and reported as overdue in its meters.
+    /// The client has waited too long for a response, and the call is reported as overdue in its
+    /// meters.
     Overdue,
-    /// The response has begun, and may still break.
+    /// The response has begun, but the call may still fail.
     Answered,
     Over,
 }
@@ -49,7 +50,7 @@ pub(in crate::builtin) enum ClientDeadline {
 }
 
 impl<'a> CallTracker<'a> {
-    /// Counts a request.
+    /// Starts tracking a request, and counts it as a call.
     pub(in crate::builtin) fn start_request(source: &'a CallMeter, started: Instant) -> Self {
         source.count_call();
         Self {
@@ -61,7 +62,7 @@ impl<'a> CallTracker<'a> {
         }
     }
 
-    /// Counts a connection, which has no response time.
+    /// Starts tracking a connection, and counts it as a call. No response time is recorded for it.
     pub(in crate::builtin) fn start_connection(
         source: &'a CallMeter,
         instance: Option<Arc<CallMeter>>,
@@ -83,7 +84,7 @@ impl<'a> CallTracker<'a> {
         }
     }
 
-    /// Returns the time at which to call [`Self::set_overdue`], if that is still to be done.
+    /// Returns the time at which to call [`Self::set_overdue`]; `None` if that call is not needed.
     pub(in crate::builtin) fn overdue_at(&self) -> Option<Instant> {
         let is_expected =
             self.stage == CallStage::Waiting && self.deadline != ClientDeadline::Never;
@@ -129,7 +130,8 @@ impl<'a> CallTracker<'a> {
             return;
         }
         self.stage = CallStage::Answered;
-        // Counted only now, so that a retried request counts for its last instance alone.
+        // Count the call for the instance only now, so that a retried request is attributed only to
+        // the last instance tried.
         if let Some(instance) = &self.instance {
             instance.count_call();
         }

@@ -31,7 +31,8 @@ pub(in crate::builtin) struct CallMeter {
     errors: AtomicU64,
     /// Histogram of response times, allocated on the first response.
     latency: OnceLock<Box<AtomicHistogram>>,
-    /// Number of overdue requests, by start time.
+    /// The requests that are overdue (waiting too long for a response), as a count for each start
+    /// time.
     overdue: Mutex<BTreeMap<Instant, u64>>,
 }
 

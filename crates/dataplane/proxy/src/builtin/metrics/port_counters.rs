@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use hyper::StatusCode;
 
-/// Counters of a listener. All but `open` increase for as long as it lives.
+/// Counters of a listener. All are cumulative, except for `open`.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct PortCounters {
     pub(in crate::builtin) open: AtomicU64,

@@ -16,7 +16,8 @@ pub(in crate::builtin) struct RefusedConnections {
     /// Path of the SNMP counters of the stand-in's network namespace. An open file would keep the
     /// namespace alive.
     path: PathBuf,
-    /// Value of the reset counter at the last read; `None` while resets can have other causes.
+    /// The kernel's count of sent TCP resets at the last reading. `None` unless the stand-in
+    /// refuses all clients, since resets can otherwise have other causes.
     resets: Option<u64>,
     /// Refused connections since the last reading.
     count: u64,

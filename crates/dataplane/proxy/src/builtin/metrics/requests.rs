@@ -7,7 +7,7 @@ use std::{
 
 use crate::builtin::{BUCKET_BOUNDS_MICROS, RequestStatus};
 
-/// Request metrics of one endpoint. They increase for as long as the endpoint is known.
+/// Cumulative request metrics of one endpoint.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct RequestMetrics {
     classes: [AtomicU64; 5],

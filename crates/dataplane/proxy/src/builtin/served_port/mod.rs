@@ -44,7 +44,7 @@ pub(super) struct ServedPort {
     pub(super) availability_tx: watch::Sender<InstanceAvailability>,
     route_info: Mutex<RouteInfo>,
     /// Whether the route has sticky sessions. Lets requests on other routes skip the lock on
-    /// `owner`.
+    /// `route_info`.
     is_sticky: AtomicBool,
     /// Whether this proxy no longer accepts clients for the port. Open connections then end with
     /// their next response.
@@ -182,8 +182,10 @@ impl ServedPort {
         let identity = |destination| {
             let endpoint: &Endpoint = holders[&destination];
             let token = balancing.map(|_| endpoint.token());
-            // Prefer the instance's own close signal to that of its data home, since it also fires
-            // when the data moves to another host.
+            // Choose the signal that closes connections to this endpoint. If the route closes
+            // connections to unhealthy instances, use the instance's signal, which also fires when
+            // the service's data moves to another host. Otherwise use the signal for the service's
+            // home.
             let own = token.filter(|_| balancing.is_some_and(|balancing| balancing.closes));
             InstanceIdentity {
                 token: token.unwrap_or(0),
@@ -199,8 +201,9 @@ impl ServedPort {
             if let Some(endpoint) = holders.get(&upstream.destination) {
                 upstream.set_instance(InstanceName::from_endpoint(route, endpoint));
                 let mut silent = route.silent.iter();
-                // Ignore primary/standby roles for a local container: they only delay connections
-                // after a network outage, which cannot affect it.
+                // Ignore primary/standby roles for a local container. Their only effect here is to
+                // delay connections after a network outage, and a local container is unaffected by
+                // outages.
                 let has_roles = has_roles && upstream.destination.residence.is_none();
                 let is_silent = silent.any(|other| other.hostname == endpoint.hostname);
                 upstream
@@ -302,7 +305,8 @@ impl ServedPort {
             service: self.service(),
             mode,
             is_foreign: self.protocol.speaks_first.load(Relaxed),
-            // Acquire, so that the other counts of closed connections are visible.
+            // Load with `Acquire`, so that the other counters include everything from the
+            // connections that have closed.
             connections_open: counts.open.load(Acquire),
             connections_total: counts.total.load(Relaxed),
             connections_unserved: counts.unserved.load(Relaxed),

@@ -1,4 +1,4 @@
-//! Protocol of the service at a port in http mode, as far as its traffic has shown it: see
+//! Tracks what the traffic on a port in http mode shows about its service's real protocol: see
 //! [`crate::builtin::http`].
 
 use std::{

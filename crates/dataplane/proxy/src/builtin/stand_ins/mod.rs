@@ -76,7 +76,8 @@ impl StandIns {
     pub(super) fn apply_routes(&mut self, routes: &Routes) {
         self.sessions.services.apply_scrape_targets(&routes.scrapes);
         self.sessions.services.apply_routes(&routes.named);
-        // Routes inherited from the previous proxy are numbered 0, but may still list services.
+        // The empty routes of a new proxy have version number 0. So do routes inherited from the
+        // previous proxy, which count as known if they list services.
         let are_known = routes.number > 0 || !routes.named.is_empty();
         if are_known && matches!(self.socket_state, UnixSocketState::AwaitingRoutes) {
             self.open_unix_socket();

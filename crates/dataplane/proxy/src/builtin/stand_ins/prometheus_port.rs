@@ -72,7 +72,7 @@ impl ScrapeServer {
                     () = own.shared.cut_off.cancelled() => false,
                 };
                 if !served {
-                    // A broken response must not look complete.
+                    // Reset the connection, so that a truncated response does not look complete.
                     Socket::Tcp(&client).reset_on_close();
                 }
                 drop(permit);
@@ -156,8 +156,8 @@ async fn relay(
             },
             count = client.read(&mut next), if may_send => match count? {
                 0 => may_send = false,
-                // The instance has ignored `connection: close`. The client repeats this request on
-                // a new connection.
+                // The instance ignored `connection: close`, and the client is reusing the
+                // connection. Abort it, so that the client repeats its request on a new one.
                 _ => return Err(io::ErrorKind::ConnectionAborted.into()),
             },
         }

@@ -36,7 +36,7 @@ struct StandInService {
     ports: Vec<(PortKey, Arc<ServedPort>)>,
 }
 
-/// Registers one stand-in of a service until it is dropped.
+/// Guard that keeps one stand-in registered for its service until it is dropped.
 #[derive(Debug)]
 pub(super) struct StandInRegistration {
     services: Arc<StandInServices>,
@@ -84,7 +84,8 @@ impl StandInServices {
             let mut by_name = lock(&self.by_name);
             let service = by_name.entry(name.clone()).or_default();
             service.stand_ins += 1;
-            // An older stand-in of the service may report no partners, so keep the known ones.
+            // A stand-in created earlier may not list the services that share its network name, so
+            // an empty list does not replace the known one.
             if !partners.is_empty() {
                 service.partners = partners;
             }
@@ -135,8 +136,9 @@ impl StandInServices {
 }
 
 impl StandInRegistration {
-    /// Returns whether `serves` holds for any service that shares a name with this one. Checks both
-    /// directions, since only the newer of two stand-ins may know the other.
+    /// Returns whether `serves` is true for any other service that has the same network name as
+    /// this one. Checks the `partners` of both services, since only the newer stand-in may list the
+    /// other service.
     pub(super) fn any_service_sharing_name(
         &self,
         routes: &NamedServices,

@@ -1,10 +1,10 @@
-//! Session with one stand-in container: receives its listening sockets, and accepts their clients
-//! unless those have to wait for an instance.
+//! The proxy's session with one stand-in container. The proxy receives the stand-in's listening
+//! sockets and accepts their clients, except while clients have to wait for an instance.
 //!
 //! A port opens when an instance first serves it, so `nc -z db 5432` fails until then, as on a
-//! single host. The port stays open during a deploy or a move, and closes when its clients' wait
-//! has timed out. While no instance serves it, it completes no TCP handshake, so a loop around `nc
-//! -z` keeps waiting.
+//! single host. The port stays open while the service is redeployed or moved, and closes if no
+//! instance appears before a timeout. While no instance serves the port, TCP handshakes are not
+//! completed, so a loop around `nc -z` keeps waiting.
 
 use std::{
     io,
@@ -64,7 +64,8 @@ struct StandInPort {
     key: PortKey,
     served: Arc<ServedPort>,
     listener: Listener,
-    /// Deadline for waiting clients; set while no instance serves the port or is starting.
+    /// Time until which clients wait for an instance. Set while no instance serves the port and
+    /// none is starting.
     wait_end: Option<Instant>,
     /// Whether the socket ignores connection attempts, so that new clients block in `connect`.
     ignores_connects: bool,
@@ -111,9 +112,10 @@ pub(super) async fn serve(
         // could not be notified afterwards. A stand-in that is stopped normally waits for this
         // proxy. After a kill, Docker removes the network within milliseconds.
         if session.channel.is_closed() {
-            // On a single host, killing a service's container closes its connections. Do the same
-            // here, also for connections through other stand-ins of the service. A normal stop
-            // leaves those open, because every move of a service stops a stand-in.
+            // The stand-in was killed. On a single host, killing a service's container closes its
+            // connections, so close them here too, including those through the service's other
+            // stand-ins. A normal stop leaves those open, because moving a service always stops a
+            // stand-in.
             session.service.interruption.notify_waiters();
             session.connection_group.close_after(Duration::ZERO).await;
         } else {
@@ -127,7 +129,7 @@ pub(super) async fn serve(
         port.listener.pause().await;
     }
     if outcome.is_none() {
-        // The last replies of UDP sessions still need their sockets.
+        // Keep the sockets open for a while, so that UDP sessions can send their last replies.
         let ports = session.ports;
         sys::task::spawn(async move {
             tokio::time::sleep(SINGLE_DATAGRAM_IDLE_TIMEOUT).await;
@@ -290,23 +292,23 @@ impl StandInSession {
         Ok(!targets.is_empty())
     }
 
-    /// Stops the server on the Prometheus scrape port; new clients queue in the socket for the next
-    /// one. Returns whether the port was open.
+    /// Stops the server on the Prometheus scrape port. New clients wait in the listen queue for the
+    /// next server. Returns whether a server was running.
     async fn stop_scrape_server(&mut self) -> bool {
         let Some(server) = self.scrape_server.take() else {
             return false;
         };
         server.abort();
-        // The task ends only through that abort, so its result carries no information.
+        // The task ends only by being aborted, so its result is ignored.
         let _ = server.await;
         true
     }
 
-    /// Closes the ports whose clients' wait has timed out. An announced port stays open if it can
-    /// respond with 503, or is a UDP port.
+    /// Closes the ports on which clients have waited too long for an instance. A port that the
+    /// service announces stays open if it can respond with 503, or if it is a UDP port.
     ///
     /// If two services share a network name, a refused client tries the other service's address. So
-    /// while the other service serves the port, this one closes it without any wait.
+    /// a port that the other service serves is closed at once, without the wait.
     async fn close_unserved_ports(
         &mut self,
         service: &NamedService,
@@ -348,7 +350,8 @@ impl StandInSession {
         let is_known = self.failed.contains(&port)
             || self.ports.iter().any(|lent| lent.key == port)
             || (port == self.scrape_port && self.scrape_server.is_some());
-        // A stand-in that is at its port limit is still asked, so that its rejection is logged.
+        // Use `>` rather than `>=`: a stand-in that is at its port limit is still asked for the
+        // port, so that its rejection gets logged.
         if is_known || self.ports.len() > PORTS_MAX {
             return Ok(());
         }
@@ -392,8 +395,8 @@ impl StandInSession {
                     "a stand-in cannot open a port"
                 );
             }
-            // This also happens if this process has no free descriptor. The stand-in then
-            // reconnects.
+            // A message can also be invalid because this process had no free descriptor to receive
+            // the socket. After this error, the stand-in reconnects.
             _ => return Err(io::ErrorKind::InvalidData.into()),
         }
         Ok(())
@@ -419,7 +422,7 @@ impl StandInPort {
     }
 
     /// Makes new clients block in `connect` while the listener is paused. If the kernel does not
-    /// allow that, they wait after connecting.
+    /// support that, their `connect` succeeds and they wait in the listen queue.
     fn delay_connects(&mut self) {
         let OpenSocket::Tcp(socket) = &self.listener.socket else {
             return;

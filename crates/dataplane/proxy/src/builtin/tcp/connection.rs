@@ -90,8 +90,8 @@ pub(in crate::builtin) struct ConnectFailure {
     last_tried: Option<Arc<Upstream>>,
 }
 
-/// Connects a client that has sent the bytes `early` to an endpoint, and relays bytes until both
-/// sides are done.
+/// Connects a client to an endpoint, and relays bytes until both sides are done. `early` holds
+/// bytes that were already read from the client, which are forwarded first.
 pub(in crate::builtin) async fn serve_tcp(
     client: TcpStream,
     caller: Caller,
@@ -130,7 +130,7 @@ pub(in crate::builtin) async fn serve_tcp(
     let call =
         CallTracker::start_connection(meter, shared.meters.instance_meter(selected.upstream()));
     set_socket_options(&client, None);
-    // A write error is ignored here, since the relay runs into it too.
+    // Ignore a write error: the relay below hits the same error and handles it.
     let _ = endpoint.socket().write(early).await;
     relay(client, endpoint, &selected, call, port, shared).await;
 }
@@ -153,7 +153,8 @@ pub(in crate::builtin) async fn relay(
     if let Err(error) = ended {
         tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
             "a connection broke");
-        // A transfer that broke on one side must not look complete on the other.
+        // Reset both sides, so that a transfer that failed on one side does not look complete on
+        // the other.
         close_with_reset(client);
         endpoint.reset();
     }
@@ -250,8 +251,8 @@ pub(in crate::builtin) async fn dial_endpoint(
         }
     };
     let now = Instant::now();
-    // A slow connect alone may be just one lost packet. If the endpoint is also new or has left the
-    // routes, this host was probably partitioned from the network.
+    // Treat a slow connect as a network outage if the endpoint is also new or has left the routes:
+    // this host was then probably partitioned. A slow connect alone may be just one lost packet.
     if now - began >= SLOW_CONNECT_THRESHOLD && (was_untried || selected.upstream().is_retired()) {
         silence.record_connect_result(false, now);
     }
@@ -263,7 +264,8 @@ pub(in crate::builtin) async fn dial_endpoint(
             return Err(error);
         }
     };
-    // The host may have been declared dead during the connect, or have just returned.
+    // Check again: during the connect, the routes may have declared the host unresponsive, or it
+    // may have just come back and not be ready for clients yet.
     fail_if_host_unresponsive(silence, now)?;
     port.pool.record_success(selected);
     selected.upstream().record_contact(now);
@@ -278,7 +280,8 @@ fn fail_if_host_unresponsive(silence: &Reachability, now: Instant) -> io::Result
     }
 }
 
-/// Counts a failed connect. Ejects the endpoint, or all on its host, unless the cause is local.
+/// Counts a failed connect. Unless the cause is local, also ejects the endpoint from load
+/// balancing, or all endpoints on its host if that host is unreachable.
 fn record_connect_failure(error: &io::Error, selected: &SelectedEndpoint, port: &ServedPort) {
     tracing::debug!(port = port.address.port(), endpoint = %selected.destination(), %error,
         "cannot reach an endpoint");
@@ -301,7 +304,8 @@ pub(in crate::builtin) async fn connect_directly(
         .source_ports
         .connect(&range, || create_socket(instance, shared))
         .await?;
-    // The container may have gone during the connect, and another one may have accepted.
+    // Check again that the container still has its IP address. It may have exited during the
+    // connect, and another container may have accepted the connection.
     if let Err(error) = address_ownership::verify_ownership(instance.destination.residence, &stream)
     {
         Socket::Tcp(&stream).reset_on_close();

@@ -34,7 +34,8 @@ use crate::builtin::{
 /// After a write to the endpoint fails, its remaining data gets this long to reach the client
 /// before the connection is reset.
 const FINAL_DATA_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time within which a working endpoint responds or closes after its client has given up.
+/// Time for an endpoint to respond or close after its client has given up. If it does neither, the
+/// call counts as failed.
 const ENDPOINT_REACTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes moved by one read and write: large enough that the system calls cost
 /// little compared to the copy, small enough for the CPU cache. A tunnel, which cannot splice, uses
@@ -45,7 +46,7 @@ thread_local! {
     static COPY_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BYTES_PER_SYSCALL_MAX].into_boxed_slice());
 }
 
-/// Byte counters of one direction: one of the port, one of the endpoint.
+/// The two byte counters for one direction: the port's and the endpoint's.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::builtin) struct ByteCounters<'a> {
     pub(in crate::builtin) port: &'a AtomicU64,
@@ -94,9 +95,9 @@ impl From<CopyError> for io::Error {
     }
 }
 
-/// Tracks how long a client may have been waiting for the endpoint: since its last bytes, unless
-/// the endpoint has sent data after them. Only one task uses it; it is atomic so that the task can
-/// move between threads.
+/// Tracks how long a client has been waiting for the endpoint. The wait starts when the client
+/// sends data, and ends when the endpoint does. Only one task uses this type; it is atomic so that
+/// the task can move between threads.
 struct ResponseWait {
     connected: Instant,
     /// Start of the wait, in milliseconds after `connected`. Initially 0, since the endpoint may
@@ -212,7 +213,7 @@ async fn detect_host_loss(endpoint: Socket<'_>, upstream: &Upstream) -> io::Resu
     upstream.retired.cancelled().await;
     let endpoint = endpoint.tcp();
     set_keepalive(endpoint, &TCP_KEEPALIVE_SHORT);
-    // Boxed, so that it does not enlarge the task of every connection.
+    // Boxed, so that this rarely used future does not enlarge the task of every connection.
     Box::pin(wait_for_host_loss(endpoint, upstream)).await;
     Err(ErrorKind::TimedOut.into())
 }
@@ -263,14 +264,15 @@ pub(in crate::builtin) async fn copy_up_to(
         if let (CHUNK_BYTES, Socket::Tcp(from), Socket::Tcp(to)) = (count, from, to) {
             splice::splice_while_ready(from, to, left, &moved).await?;
         }
-        // Two fast sockets are always ready: yield to the thread's other connections.
+        // Yield to the thread's other connections, since two fast sockets may never return
+        // `Pending`.
         coop::consume_budget().await;
     }
     Ok(())
 }
 
 /// Reads once, and writes as much as the receiver accepts without waiting. Returns the number of
-/// bytes read, and those that are not written.
+/// bytes read, and the bytes that could not be written yet.
 fn poll_copy_chunk(
     cx: &mut Context<'_>,
     from: Socket<'_>,

@@ -32,7 +32,7 @@ const CLOSE_MARKER_LENGTH: u16 = u16::MAX;
 const HEADER_BYTES: usize = 6;
 /// Maximum total size in bytes of the messages that are queued for sending on one stream.
 const QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum number of replies that wait for the task of their session.
+/// Maximum number of replies that are queued for one session until its task reads them.
 const QUEUED_REPLIES_MAX: usize = 1024;
 /// Size in bytes of one read from the tunnel stream.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
@@ -245,7 +245,8 @@ pub(in crate::builtin) async fn exchange_messages(
             let messages = std::mem::take(&mut *lock(&queue.bytes));
             channel.write(&messages).await?;
             if is_done() {
-                // The last session may have sent its datagrams during the write.
+                // Send what is left: the last session may have queued more datagrams during the
+                // write above.
                 let messages = std::mem::take(&mut *lock(&queue.bytes));
                 return channel.write(&messages).await;
             }

@@ -1,13 +1,12 @@
-//! Fuzz target for the frames of a tunnel, behind a real handshake. Whatever a proxy with the key
-//! sends, and whatever happens to it on the way:
+//! Fuzz target for tunnel frames, sent after a real TLS handshake. It checks these properties for
+//! any bytes that an authenticated peer sends, even if they are damaged in transit:
 //!
-//! - Streams and signals are those that [`decode`] finds, regardless of TLS records, pieces and the
-//!   reader's buffer.
+//! - The streams and control frames match what [`decode`] finds, however the bytes are split into
+//!   TLS records and reads, and whatever the reader's buffer size.
 //! - After damage, a stream is complete only if its end was in an intact record. No byte is
-//!   invented.
-//! - A stream that is sent back has the same data.
-//! - Its data divides into datagrams without a gap, and a datagram is delivered only when it is
-//!   complete.
+//!   returned that was not sent.
+//! - A stream that is echoed back has the same data.
+//! - A stream's data splits into datagrams without gaps, and only complete datagrams are delivered.
 
 use std::{
     future::poll_fn,
@@ -37,17 +36,17 @@ static KEYRING: LazyLock<Keyring> = LazyLock::new(|| {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct DecodedStreams {
     complete: Vec<Vec<u8>>,
-    /// Data of the stream that has no end.
+    /// Data of the last stream, if the input ends before that stream does.
     broken: Vec<u8>,
     is_last: bool,
     asks_acknowledgement: bool,
 }
 
-/// The other proxy.
+/// The simulated proxy at the other end of the tunnel.
 struct Peer<'a> {
     tls: rustls::Connection,
     socket: &'a UnixStream,
-    /// Plain text that it has received.
+    /// The plaintext that this peer has received.
     received: Vec<u8>,
 }
 
@@ -75,7 +74,7 @@ pub(in crate::builtin) async fn run(input: &FuzzInput) {
     if intact * record_bytes >= input.text.len() {
         assert_eq!(contents, expected);
     } else {
-        // Intact data may be lost with the damaged record after it.
+        // Expect only a prefix, since intact data just before the damaged record may be lost too.
         assert!(expected.complete.starts_with(&contents.complete));
         let next = expected.complete.get(contents.complete.len());
         assert!(
@@ -98,8 +97,8 @@ fn damage_record(records: &mut Vec<Vec<u8>>, damage: u8, place: u8) -> usize {
     let at = usize::from(damage / 4) * record.len() / 64;
     match damage % 4 {
         0 => return records.len(),
-        // The TLS library ignores type and version in the header of a record, and authenticates the
-        // constants instead.
+        // Flipping one of the first three bytes causes no damage: rustls ignores the type and
+        // version in a record header, and authenticates constant values instead.
         1 if at < 3 => return records.len(),
         1 => record[at] ^= 1,
         2 => {
@@ -178,7 +177,7 @@ fn check_datagrams(stream: &[u8]) {
 }
 
 impl<'a> Peer<'a> {
-    /// Completes the handshake as the client. Returns the server's side, too.
+    /// Completes a TLS handshake as the client. Returns this peer and the server's channel.
     async fn connect(
         near: tokio::net::TcpStream,
         mut socket: &'a UnixStream,
@@ -207,7 +206,7 @@ impl<'a> Peer<'a> {
         )
     }
 
-    /// Returns one TLS record.
+    /// Encrypts `plain` into one TLS record.
     fn encrypt(&mut self, plain: &[u8]) -> Vec<u8> {
         let mut record = Vec::new();
         self.tls.writer().write_all(plain).expect("no limit");
@@ -215,7 +214,7 @@ impl<'a> Peer<'a> {
         record
     }
 
-    /// Empties the socket.
+    /// Decrypts all data that is waiting in the socket, and appends it to `received`.
     fn receive(&mut self) {
         while let Ok(1..) = self.tls.read_tls(&mut self.socket) {
             self.tls.process_new_packets().expect("intact records");

@@ -13,15 +13,16 @@ use net::bind_address;
 use super::{TlsChannel, Tunnels, tls_channel::PeerIdentity};
 use crate::{builtin::socket_options::set_socket_options, lock};
 
-/// Time within which the peer of a rechecked connection must acknowledge data or a keep-alive
-/// probe. It counts from the start of an outage, so it has to cover a short outage plus the backoff
-/// before the next retransmission.
+/// TCP user timeout while a guest rechecks its connections: the peer must acknowledge data or a
+/// keep-alive probe within this time. It counts from the start of an outage, so it has to cover a
+/// short outage plus the backoff before the next retransmission.
 const CONNECTION_RECHECK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum idle time of a guest's connection: less than the time before its first keep-alive probe.
+/// Maximum idle time of a guest's pooled connection. It is shorter than the TCP keep-alive time, so
+/// idle connections send no probes.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(50);
 
 /// Returns the access rights of the guest with this key, unless its invitation has expired. The
-/// proxy checks this itself, since the agent may be down at that time.
+/// proxy checks the expiry itself, since the agent may be down when the invitation expires.
 pub(super) fn unexpired_guest_access(
     settings: &routes::Tunnels,
     guest: Fingerprint,

@@ -1,8 +1,9 @@
 //! Limits the number of concurrent inbound TLS handshakes.
 //!
-//! A slow handshake of a distant host cannot be told from one that will never finish, so handshakes
-//! are not simply evicted by age. While all slots are taken, a new connection waits, unless a
-//! running handshake behaves as no working host would: see [`SlotTable::eviction_candidate`].
+//! A slow handshake from a distant host looks like one that will never finish, so handshakes are
+//! not simply evicted by age. While all slots are taken, a new connection waits. It evicts a
+//! running handshake only if that one's client is misbehaving: see
+//! [`SlotTable::eviction_candidate`].
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -47,7 +48,7 @@ pub(in crate::builtin) struct HandshakeSlot {
 /// Progress of an inbound handshake, by what the client has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::builtin) enum HandshakeStage {
-    /// The client has sent fewer bytes than any TLS ClientHello has.
+    /// The client has not yet sent enough bytes for a TLS ClientHello.
     Silent,
     HelloReceived,
 }

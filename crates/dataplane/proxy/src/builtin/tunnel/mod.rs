@@ -87,7 +87,8 @@ pub(super) enum StreamResponse {
 /// Tunnels of one proxy, in both directions.
 #[derive(Debug, Default)]
 pub(super) struct Tunnels {
-    /// Source address of connections to other hosts, if gossip is bound to one.
+    /// Source IP address for connections to other hosts; `None` unless gossip is bound to a
+    /// specific address.
     source: Option<IpAddr>,
     gossip_port: u16,
     /// Maximum number of idle connections in each direction.
@@ -99,7 +100,8 @@ pub(super) struct Tunnels {
     pools: Mutex<HashMap<SocketAddr, Arc<TunnelPool>>>,
     /// All open connections, so that key changes can be applied to them.
     channels: Mutex<Vec<Weak<TlsChannel>>>,
-    /// The proofs of a gossip key that each peer host has sent, shared by all its connections.
+    /// The key proofs that each peer host has sent to show that it has a gossip key. All
+    /// connections with that host share them.
     key_proofs_by_host: Mutex<HashMap<Fingerprint, Weak<Mutex<Vec<GossipKeyProof>>>>>,
     pub(super) handshakes: Arc<HandshakeSlots>,
     /// Number of inbound connections that are idle between streams.
@@ -170,7 +172,7 @@ impl Tunnels {
         }
     }
 
-    /// Closes expired connections, and removes the entries of closed ones.
+    /// Closes expired connections, and forgets those that are already closed.
     pub(super) fn close_expired_connections(&self, now: Instant) {
         self.disconnect_expired_guests();
         lock(&self.pools)

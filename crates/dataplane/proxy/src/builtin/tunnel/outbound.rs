@@ -32,8 +32,8 @@ use crate::{
 pub(in crate::builtin) const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of idle connections to one host.
 const IDLE_CONNECTIONS_PER_HOST_MAX: usize = 512;
-/// Maximum number of new connections on which to try to open one stream. More than one, since an
-/// agent or proxy that is exiting closes those that it has just accepted.
+/// Maximum number of new connections to try for opening one stream. Retries are needed because an
+/// exiting agent or proxy closes the connections that it has just accepted.
 const CONNECT_ATTEMPTS_MAX: usize = 3;
 /// Time for the server to end a stream that the client has closed.
 const STREAM_FINISH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,8 +43,8 @@ const SERVER_SEND_BUFFER_BYTES: usize = 16 * 1024;
 /// If a peer has not responded after this time, the connection is checked for missing TCP ACKs.
 /// Most responses arrive earlier, so the check rarely runs.
 const ACK_CHECK_DELAY: Duration = Duration::from_millis(200);
-/// When one connection to a host turns out to be closed, idle ones that were used within this time
-/// are still kept.
+/// When a host turns out to have closed one pooled connection, its other idle connections are
+/// dropped too, except those used within this time.
 const RECENTLY_USED_WINDOW: Duration = Duration::from_secs(1);
 /// How long the status shows a failed handshake, unless a later one succeeds.
 const HANDSHAKE_FAILURE_TTL: Duration = Duration::from_secs(30);
@@ -82,11 +82,12 @@ struct IdleChannel {
 
 impl Tunnels {
     /// Opens a stream through the tunnel to the host at `address`. `tag` identifies the target port
-    /// of an instance there. `step_timeout` applies to each round trip separately, so that the
-    /// tunnel's extra round trips neither fail a distant host nor delay detecting a dead one.
+    /// of an instance there. `step_timeout` applies to each round trip separately. A single overall
+    /// timeout would be either too short for a distant host or too slow to detect a dead one.
     ///
     /// # Errors
-    /// `ConnectionRefused` if the host refuses the stream; any other if there is no tunnel to it.
+    /// `ConnectionRefused` if the host refuses the stream. Any other error means that no tunnel to
+    /// the host could be used.
     pub(in crate::builtin) async fn open_stream(
         &self,
         address: SocketAddr,
@@ -118,8 +119,8 @@ impl Tunnels {
                     tokio::select! {
                         biased;
                         verdict = self.send_stream_request(&channel, StreamRequest { tag, gossip_port }) => verdict,
-                        // Check only pooled connections: a firewall still has its state for a new
-                        // one.
+                        // Check only pooled connections, since a firewall cannot have forgotten a
+                        // new one.
                         true = self.is_blackholed(&channel, &pool), if was_idle => {
                             // Reset the connection, so that the request cannot arrive late.
                             channel.force_close();
@@ -150,7 +151,8 @@ impl Tunnels {
                     pool.close_older_than(RECENTLY_USED_WINDOW);
                 }
                 Err(error) => {
-                    // The other connections may be dead, too, unless they have just worked.
+                    // Close the pooled connections to this host, since they may be dead too. Keep
+                    // those that were used very recently.
                     pool.close_older_than(step_timeout);
                     return Err(error);
                 }
@@ -165,7 +167,7 @@ impl Tunnels {
         let sent = Instant::now();
         tokio::time::sleep(ACK_CHECK_DELAY).await;
         let address = lock(&channel.peer).address;
-        // Boxed, so that it does not enlarge the task of every connection.
+        // Boxed, so that this rarely used future does not enlarge the task of every connection.
         let is_forgotten = Box::pin(async {
             has_overdue_acks(channel).await
                 && self.is_reachable(address, pool, sent).await
@@ -189,7 +191,8 @@ impl Tunnels {
         reached.is_some()
     }
 
-    /// Returns a new connection, or one that has become idle during the wait for other handshakes.
+    /// Opens a new connection, unless a pooled one becomes idle while this call waits behind other
+    /// handshakes.
     async fn connect_or_take_idle(
         &self,
         address: SocketAddr,
@@ -205,11 +208,11 @@ impl Tunnels {
         pool.handshakes.run(step_timeout, connecting).await
     }
 
-    /// Connects to a host, trying each key until the host accepts one. On return, the host's proofs
-    /// of a gossip key may not have been received yet.
+    /// Connects to a host, trying each key until the host accepts one. On return, the host's key
+    /// proofs (which show that it has a gossip key) may not have been received yet.
     ///
     /// # Errors
-    /// `PermissionDenied` if it accepts none.
+    /// `PermissionDenied` if the host accepts no key.
     pub(super) async fn connect(
         &self,
         address: SocketAddr,
@@ -228,8 +231,8 @@ impl Tunnels {
             let client = client?;
             let tcp = match with_io_timeout(step_timeout, self.connect_tcp(address)).await {
                 Ok(tcp) => tcp,
-                // A local firewall also causes `PermissionDenied`. Callers take that kind for a
-                // rejected key, so report another one.
+                // A local firewall can cause `PermissionDenied` too. Callers take that error kind
+                // to mean a rejected key, so convert it to another kind.
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                     return Err(io::Error::other(error));
                 }
@@ -301,7 +304,8 @@ fn rejection_error(verdict: u8) -> Option<io::Error> {
     Some(io::Error::new(ErrorKind::ConnectionRefused, reason))
 }
 
-/// Returns whether the peer has closed a connection, so that another one may work.
+/// Returns whether `error` means that the peer closed the connection, in which case a new
+/// connection may work.
 fn is_closed_by_peer(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -350,7 +354,7 @@ impl Drop for TunnelStream {
 struct PendingPoolReturn {
     channel: Arc<TlsChannel>,
     pool: Arc<TunnelPool>,
-    /// Number of streams that both sides have yet to end.
+    /// Number of streams that still have to finish before the connection can be reused.
     streams: usize,
 }
 
@@ -408,7 +412,7 @@ impl TunnelPool {
         *lock(&self.failure) = rejection.map(|error| (Instant::now(), error.to_string()));
     }
 
-    /// Closes the connections that have been idle for this time.
+    /// Closes the connections that have been idle for at least `age`.
     pub(super) fn close_older_than(&self, age: Duration) {
         lock(&self.idle).retain(|idle| idle.since.elapsed() < age);
     }

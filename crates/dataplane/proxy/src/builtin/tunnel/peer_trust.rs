@@ -31,7 +31,8 @@ use super::{
 };
 use crate::lock;
 
-/// Time for a peer to prove a valid key after the key of its connections is retired.
+/// Time that a peer has to prove a new key after the key that authenticated its connections is
+/// removed. After that, those connections are closed.
 const REAUTH_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 4 } else { 9 });
 /// Initial and maximum backoff between attempts within `REAUTH_TIMEOUT`.
 const REAUTH_BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -41,7 +42,7 @@ const REAUTH_BACKOFF_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PeerTrust {
     Valid,
-    /// The peer has not proved a valid key, but may have one by now.
+    /// The peer has not proved that it has a currently valid key. It may do so on a new connection.
     Unverified,
     Expelled,
 }
@@ -58,7 +59,8 @@ impl Tunnels {
             {
                 return PeerTrust::Expelled;
             }
-            // The connection carries no data before its key proofs are checked.
+            // Allow the connection for now, since it carries no data until its key proofs are
+            // checked.
             PeerIdentity::Unproven(_) => true,
             PeerIdentity::Host(host, passes) => keyring.accepts_key_proofs(*host, &lock(passes)),
             PeerIdentity::Guest(guest) if self.guest_key(*guest).is_none() => {
@@ -95,8 +97,8 @@ impl Tunnels {
     pub(super) fn register(&self, channel: TlsChannel) -> io::Result<Arc<TlsChannel>> {
         let channel = Arc::new(channel);
         lock(&self.channels).push(Arc::downgrade(&channel));
-        // Check only after registering: an earlier key change has missed this connection, and a
-        // later one will see it.
+        // Check trust only after registering, so that no concurrent key change is missed. This
+        // check covers earlier changes, and later ones find the connection in the list.
         self.require_trusted_peer(&channel)?;
         self.handshakes_total.fetch_add(1, Relaxed);
         Ok(channel)
@@ -218,8 +220,9 @@ impl Tunnels {
         }
     }
 
-    /// Applies the lists of expelled hosts and valid guests that a newer proxy process has. The
-    /// keys are not updated, since peers prove new keys only to that newer proxy.
+    /// Applies the expelled hosts and valid guests from `later`, the settings of a newer proxy
+    /// process. The keys are not updated, since peers send proofs of new keys only to that newer
+    /// proxy.
     pub(in crate::builtin) fn apply_revocations(&self, later: &TunnelTrust) {
         let mut settings = lock(&self.settings);
         let trust = &mut Arc::make_mut(&mut settings).trust;
@@ -229,7 +232,8 @@ impl Tunnels {
         drop(settings);
         for channel in self.open_channels() {
             let identity = lock(&channel.peer).identity.clone();
-            // A peer without a host key may be the expelled one.
+            // If a host was newly expelled, close all connections that use the shared key: they do
+            // not identify their host, so it may be the expelled one.
             let is_suspect = has_expelled && matches!(identity, PeerIdentity::Shared(_));
             if is_suspect || self.evaluate_identity(&identity) == PeerTrust::Expelled {
                 channel.force_close();
@@ -284,9 +288,10 @@ impl Tunnels {
     /// Sets the peer identity of those `channels` whose peer has no host key. `answer` is the
     /// identity that a new connection to their address has proved.
     fn assign_identity(&self, channels: &[Arc<TlsChannel>], answer: &PeerIdentity) {
-        // A host that was upgraded to a host key may vouch for the connections of its previous
-        // proxy. That is unsafe once any host is expelled: another host at the same address could
-        // vouch for the expelled one.
+        // Accept a host key as the identity of older connections, since their host may have been
+        // upgraded from a proxy without one. Do not accept it once any host has been expelled: the
+        // older connections could belong to the expelled host, and the new one to another host at
+        // the same address.
         let has_expelled = !lock(&self.settings).trust.expelled.is_empty();
         if has_expelled && matches!(answer, PeerIdentity::Host(..)) {
             return;

@@ -67,22 +67,23 @@ pub(in crate::builtin) struct TlsChannel {
 /// The proxy at the other end of a tunnel connection.
 #[derive(Debug, Clone)]
 pub(in crate::builtin) struct TunnelPeer {
-    /// Address at which the peer's host accepts tunnels. The port of a client is 0 until its first
-    /// request.
+    /// Address at which the peer's host accepts tunnels. If the peer is the client, the port is 0
+    /// until its first stream request names it.
     pub(in crate::builtin) address: SocketAddr,
     /// Whether the peer is the side that accepted the connection.
     pub(super) is_server: bool,
     pub(super) identity: PeerIdentity,
 }
 
-/// The key that a peer has proved.
+/// The key with which a peer has authenticated.
 #[derive(Debug, Clone)]
 pub(super) enum PeerIdentity {
     /// The key pair derived from a gossip key, which all hosts share.
     Shared(Fingerprint),
-    /// A host key whose proofs of a gossip key have not arrived yet.
+    /// The peer's host key, while its key proofs have not arrived yet.
     Unproven(Fingerprint),
-    /// A host key, with the proofs of a gossip key from the host's latest connection.
+    /// The peer's host key, with the key proofs from that host's latest connection. The proofs show
+    /// that it has a gossip key.
     Host(Fingerprint, SharedKeyProofs),
     /// The key of a guest (an invited machine that is not a member). It needs no gossip key.
     Guest(Fingerprint),
@@ -93,8 +94,8 @@ pub(super) type SharedKeyProofs = Arc<Mutex<Vec<GossipKeyProof>>>;
 #[derive(Debug)]
 struct ChannelState {
     tls: rustls::Connection,
-    /// Received bytes that are not decrypted yet; `None` if the TLS library has no plain text
-    /// either.
+    /// Received bytes that are not decrypted yet. `None` means that there are none, and that rustls
+    /// has no buffered plaintext either.
     unread: Option<Vec<u8>>,
     frames: FrameReader,
     has_sent_end: bool,
@@ -105,7 +106,7 @@ struct ChannelState {
     is_aborted: bool,
 }
 
-/// Decoder of frames. Pure.
+/// State of the frame decoder. No I/O.
 #[derive(Debug, Default)]
 struct FrameReader {
     header: [u8; 4],
@@ -143,7 +144,7 @@ impl TlsChannel {
                 read => read?,
             };
             if let Err(error) = tls.process_new_packets() {
-                // The alert tells the peer that a retry is useless.
+                // Flush the TLS alert, which tells the peer not to retry.
                 let _ = poll_fn(|cx| poll_flush(&mut tls, &tcp, cx)).await;
                 return Err(io::Error::new(ErrorKind::PermissionDenied, error));
             }
@@ -177,8 +178,8 @@ impl TlsChannel {
         &self.tcp
     }
 
-    /// Like [`Self::tcp`], for a caller that may change options, which the next stream must not
-    /// inherit.
+    /// Like [`Self::tcp`], but records that the socket options may change, so that the next stream
+    /// resets them.
     pub(in crate::builtin) fn tcp_for_options(&self) -> &TcpStream {
         self.has_custom_options.store(true, Relaxed);
         &self.tcp
@@ -277,7 +278,8 @@ impl TlsChannel {
         poll_flush(&mut lock(&self.state).tls, &self.tcp, cx)
     }
 
-    /// Closes this side's half of the stream, unless it is closed. A flush has to follow.
+    /// Closes this side's half of the stream, unless it is already closed. The caller must flush
+    /// afterwards.
     pub(in crate::builtin) fn end_stream(&self) -> io::Result<()> {
         let mut state = lock(&self.state);
         state.send_control_frame(ControlFrame::End, &self.tcp)?;
@@ -312,7 +314,7 @@ impl TlsChannel {
     /// call this.
     pub(in crate::builtin) fn announce_last_stream(&self) {
         self.mark_not_reusable();
-        // An error is ignored here, since the next read runs into it too.
+        // Ignore a write error: the next read reports the broken connection.
         let _ = lock(&self.state).send_control_frame(ControlFrame::Last, &self.tcp);
     }
 
@@ -325,12 +327,12 @@ impl TlsChannel {
         is_blocked(&self.try_read(&mut [0])) && !self.is_retired()
     }
 
-    /// Asks the other proxy to acknowledge the instance's data at once. One request is enough for a
-    /// response.
+    /// Asks the peer proxy to send the instance a TCP ACK at once. Sends at most one such request
+    /// until more data is written, since one per response is enough.
     pub(in crate::builtin) fn request_acknowledgement(&self) {
         let mut state = lock(&self.state);
         if std::mem::take(&mut state.may_request_acknowledgement) {
-            // An error is ignored here, since the next read runs into it too.
+            // Ignore a write error: the next read reports the broken connection.
             let _ = state.send_control_frame(ControlFrame::Acknowledge, &self.tcp);
         }
     }
@@ -345,10 +347,11 @@ impl TlsChannel {
         lock(&self.state).sent_bytes
     }
 
-    /// Ends the stream on both sides, and begins the next one.
+    /// Waits until both sides have ended the current stream, and prepares the connection for the
+    /// next one.
     ///
     /// # Errors
-    /// If the peer sends further data; a closed TCP socket would respond with a reset too. The
+    /// If the peer sends more data, just as a closed TCP socket would reset the connection. The
     /// connection is then unusable.
     pub(in crate::builtin) fn poll_finish(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let ended = self.poll_read(cx, &mut [0])?;
@@ -478,7 +481,7 @@ fn poll_flush(
     }
 }
 
-/// A socket with the interface that the TLS library expects.
+/// Adapts a tokio socket to the `Read` and `Write` traits that rustls expects, without blocking.
 struct NonblockingSocket<'a>(&'a TcpStream);
 
 impl io::Read for NonblockingSocket<'_> {
@@ -494,7 +497,7 @@ impl Write for NonblockingSocket<'_> {
 
     fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         match parts {
-            // A plain write costs less in the kernel.
+            // For a single buffer, a plain write is cheaper in the kernel than a vectored one.
             [only] => self.write(only),
             _ => self.0.try_write_vectored(parts),
         }

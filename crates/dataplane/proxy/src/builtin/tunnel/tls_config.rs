@@ -56,8 +56,10 @@ struct ClientKeyResolver {
 }
 
 impl Keyring {
+    /// Builds the TLS configurations for these gossip keys and this host key.
+    ///
     /// # Errors
-    /// If the TLS library rejects a setting.
+    /// If rustls rejects a setting.
     pub(super) fn new(keys: &[TunnelKey], host_key: Option<&TunnelKey>) -> io::Result<Self> {
         let named = |pair: KeyPair| (format!("key-{:016x}", xxh3_64(pair.public_key_der())), pair);
         let pairs = Arc::new(ServerKeyResolver {
@@ -102,7 +104,8 @@ impl Keyring {
         server.map(Into::into).map_err(io::Error::other)
     }
 
-    /// Returns one proof for each valid gossip key, which shows that this host has it.
+    /// Returns this host's key proofs: one for each valid gossip key, showing that this host has
+    /// that key.
     pub(super) fn key_proofs(&self) -> Vec<GossipKeyProof> {
         self.key_proofs_for(&self.keys)
     }
@@ -167,8 +170,8 @@ impl ResolvesClientCert for ClientKeyResolver {
 
 #[cfg(test)]
 impl Keyring {
-    /// Returns a client that asks for the first key of `self`, and presents the public key of
-    /// `presented`, but signs with `own`.
+    /// Returns a TLS client that impersonates another host: it presents the public key of
+    /// `presented`, but signs with `own`. It asks the server for this keyring's first key.
     pub(super) fn client_with_mismatched_key(
         &self,
         own: &KeyPair,

@@ -33,9 +33,9 @@ struct InstanceSocket {
     seat: SessionSlot,
 }
 
-/// Server side: gives each session of a stream a socket to the instance, until the client ends the
-/// stream. The client does not learn of an eviction: the next datagram of that session gets a new
-/// socket.
+/// Serves the UDP sessions of one stream until the client ends it. Each session gets its own socket
+/// to the instance. The client is not told when a session is evicted: its next datagram simply gets
+/// a new socket.
 pub(super) async fn serve(
     channel: &TlsChannel,
     tag: u64,
@@ -43,7 +43,7 @@ pub(super) async fn serve(
     shared: &Arc<ProxyState>,
 ) -> io::Result<()> {
     let (queue, address) = (Arc::<MessageQueue>::default(), upstream.destination.address);
-    // The task of a session owns its socket.
+    // Each session's task owns its socket, so this map holds only a weak reference.
     let mut sessions = HashMap::<u32, (Weak<InstanceSocket>, AbortOnDropHandle<()>)>::new();
     let deliver = |number, datagram: Option<&[u8]>| {
         let Some(datagram) = datagram else {

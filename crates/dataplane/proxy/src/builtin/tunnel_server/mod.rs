@@ -62,8 +62,9 @@ impl TunnelAcceptor {
         self.spawn(tcp, ip, slot);
     }
 
-    /// Spawns the task of a connection. Separate from [`Self::accept`] because an `async fn` is
-    /// compiled in the crate that awaits it, which is optimised for size.
+    /// Spawns the task that serves a connection. This is separate from [`Self::accept`] for speed:
+    /// the body of an `async fn` is compiled in the crate that awaits it, and that crate is
+    /// optimised for size.
     fn spawn(&self, tcp: TcpStream, ip: IpAddr, slot: HandshakeSlot) {
         let shared = self.0.clone();
         let evicted = slot.evicted.clone();
@@ -138,7 +139,7 @@ async fn accept_tls_channel(
 /// Serves the streams of one tunnel connection, one after the other.
 async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()> {
     let tunnels = &shared.tunnels;
-    // The first request follows the handshake at once.
+    // Use a short timeout for the first request, which a client sends right after the handshake.
     let mut idle_timeout = HANDSHAKE_TIMEOUT;
     let mut retiring = pin!(shared.retiring.cancelled());
     let mut cut_off = pin!(shared.cut_off.cancelled());
@@ -155,7 +156,8 @@ async fn serve(channel: &TlsChannel, shared: &Arc<ProxyState>) -> io::Result<()>
             return Ok(());
         }
         let mut stream = pin!(async {
-            // An empty stream has no request.
+            // `request` is `None` for an empty stream, which a client sends only to learn that the
+            // previous stream has finished.
             if let Some(request) = request {
                 // Remember the peer's gossip port: after a key change, this host connects to it to
                 // verify the peer's key.
@@ -197,8 +199,8 @@ async fn serve_stream(channel: &TlsChannel, tag: u64, shared: &Arc<ProxyState>) 
     let connecting = async {
         let permit = acquire_client_permit(destination.address, shared).await;
         let instance = match (destination.tunnel, protocol) {
-            // A stream of UDP sessions is forwarded like any other. Boxed, as in
-            // `connection::dial_endpoint`.
+            // The target is on another host, so forward the stream through a second tunnel, whether
+            // it carries TCP or UDP. The future is boxed to keep this task small.
             (Some(tunnel), _) => {
                 let opening =
                     shared
@@ -265,8 +267,8 @@ async fn relay(
     ));
     poll_fn(|cx| {
         let copied = copying.as_mut().poll(cx);
-        // The client waits for the rest of a message, which the instance may hold back: see
-        // `Socket::send_quick_ack`.
+        // Send the instance a TCP ACK if the client asks for one. Until then, the instance may hold
+        // back the rest of a message: see `Socket::send_quick_ack`.
         let is_requested = channel.take_acknowledgement_request();
         if is_requested {
             instance.send_quick_ack();

@@ -77,7 +77,8 @@ impl IdleConnection {
         // Cap the announced timeout, which may be any number, at the longest time that a connection
         // is ever kept.
         let kept = secs.map(|secs| Duration::from_secs(secs).min(AUTHENTICATED_IDLE_TIME_MAX));
-        // Leave a margin, since a request takes a while to reach the endpoint.
+        // Expire the connection before the endpoint's keep-alive timeout, since a request takes a
+        // while to reach the endpoint.
         let most = match login {
             None => kept.map_or(IDLE_TIME_MAX, |kept| (kept * 4 / 5).min(IDLE_TIME_MAX)),
             Some(_) => AUTHENTICATED_IDLE_TIME_MAX,
@@ -104,9 +105,10 @@ pub(in crate::builtin) struct H1Pool {
 }
 
 impl H1Pool {
-    /// Takes the most recently used open connection that belongs to `login`, or to no client if
-    /// that is `None`. With `surely`, returns `None` rather than a connection that may be about to
-    /// close. If its keep-alive was relaxed, restores the options for `unheard_max`.
+    /// Takes the most recently used open connection that is authenticated as `login`, or an
+    /// unauthenticated one if `login` is `None`. If `surely` is set, returns `None` rather than a
+    /// connection that the endpoint may be about to close. If the connection was switched to
+    /// infrequent keep-alive probes while idle, restores its socket options with `unheard_max`.
     pub(in crate::builtin) fn take(
         &self,
         now: Instant,
@@ -146,14 +148,15 @@ impl H1Pool {
             links.push(IdleConnection::new(stream, login, keep_alive, now));
         }
         drop(links);
-        // The endpoint may have been retired concurrently.
+        // Check again after adding the connection, since the endpoint may have left the routes in
+        // the meantime.
         if upstream.is_retired() {
             self.clear_all();
         }
     }
 
-    /// Closes all connections, except those that a client has authenticated: it would have to log
-    /// in again.
+    /// Closes all idle connections, except those that a client has authenticated, since that client
+    /// would have to log in again.
     pub(in crate::builtin) fn close_unauthenticated(&self) {
         self.close_matching(|link| link.login.is_none());
     }
@@ -170,8 +173,8 @@ impl H1Pool {
         drop(over);
     }
 
-    /// Closes connections that the endpoint has closed or that have expired, and relaxes the
-    /// keep-alive of the others when due.
+    /// Closes the connections that have expired or that the endpoint has closed. Switches the
+    /// others to infrequent keep-alive probes once they have been idle for long enough.
     pub(in crate::builtin) fn close_expired_connections(&self, now: Instant) {
         self.close_matching(|link| now > link.until || !link.stream.is_reusable());
         for link in lock(&self.idle_connections).iter_mut() {

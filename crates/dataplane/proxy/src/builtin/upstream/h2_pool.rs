@@ -25,11 +25,13 @@ use crate::{builtin::limits::client_capacity::ClientCapacity, lock};
 
 /// Maximum idle time of an HTTP/2 connection to an endpoint while its client is connected.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
-/// Maximum idle time of a connection after its client has disconnected. A firewall may have dropped
-/// its state for an older one, and a request that is lost that way often cannot be retried.
+/// Maximum idle time of a connection after its client has disconnected. It is short because a
+/// firewall may have forgotten an older connection, and a request that is lost that way often
+/// cannot be retried.
 const UNOWNED_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// An HTTP/2 client in its role as the owner of connections to endpoints.
+/// Identifies one HTTP/2 client connection as the owner of pooled endpoint connections, and holds
+/// its locks.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct ConnectionOwner {
     /// Locked while a connection is opened, so that the client's other requests use the same one.
@@ -39,7 +41,8 @@ pub(in crate::builtin) struct ConnectionOwner {
     own_permit: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Permit for an HTTP/1.1 connection to an endpoint: the client's own, or a further one.
+/// Permit for an HTTP/1.1 connection to an endpoint. It is either the one that every HTTP/2 client
+/// has, or an additional one from the proxy's capacity.
 pub(in crate::builtin) type H1Permit = Either<OwnedMutexGuard<()>, [OwnedSemaphorePermit; 2]>;
 
 impl ConnectionOwner {
@@ -87,7 +90,8 @@ pub(in crate::builtin) enum PoolLookup {
     Http1Only,
 }
 
-/// Connection with capacity for a request, which counts as in flight until this is dropped.
+/// A reserved stream on a pooled HTTP/2 connection. Its request counts as in flight until this is
+/// dropped.
 #[derive(Debug)]
 pub(in crate::builtin) struct ReservedStream {
     pub(in crate::builtin) sender: SendRequest<Bytes>,
@@ -147,7 +151,7 @@ impl H2Pool {
             used: now,
         };
         let reserved = link.reserve_stream(now);
-        // The endpoint may have been retired concurrently.
+        // Do not pool the connection if the endpoint has left the routes in the meantime.
         if !upstream.is_retired() {
             state.connections.push(link);
         }

@@ -26,8 +26,8 @@ use super::{
 };
 use crate::{calls::InstanceName, lock, lost_host_signs::is_host_silent};
 
-/// Latencies below this are treated as equal: a single response that a busy machine delays must not
-/// move traffic.
+/// Latencies below this are treated as equal, so that one response delayed by a busy machine does
+/// not shift traffic to other endpoints.
 const LATENCY_FLOOR_MICROS: u64 = 20_000;
 /// Smoothing divisor of the moving average: a sample moves the average by an eighth of the
 /// difference.
@@ -63,8 +63,8 @@ pub(super) struct Upstream {
     /// Hash that identifies the endpoint's instance. Set only if its route has
     /// [`routes::Balancing`] settings.
     token: AtomicU64,
-    /// Key of the signal that closes connections to this endpoint, or 0: see
-    /// [`Self::close_signal_key`].
+    /// Key of the signal that closes the connections to this endpoint when its instance fails or
+    /// its data moves; 0 if there is none. See [`Self::close_signal_key`].
     close_key: AtomicU64,
     /// Fires when the endpoint first gets a [`Self::close_signal_key`].
     pub(super) got_close_key: CancelFlag,
@@ -173,8 +173,8 @@ impl Upstream {
             .store(millis_between(self.created, now), Relaxed);
     }
 
-    /// Returns the time of the last sign of life, or else of the endpoint's creation, when it had
-    /// just been found healthy.
+    /// Returns the time of the last accepted connection or response. If there was none, returns the
+    /// endpoint's creation time, since it had just been found healthy then.
     pub(super) fn last_contact(&self) -> Instant {
         self.created + Duration::from_millis(self.last_contact_millis.load(Relaxed))
     }
@@ -186,9 +186,9 @@ impl Upstream {
         self.latency.record(after, now);
     }
 
-    /// Estimates how long the next request would take, to compare endpoints: the average latency
-    /// times one more than the requests in flight. Those are divided by `relative_weight`, the
-    /// endpoint's weight relative to the heaviest one.
+    /// Estimates how long the next request would take, to compare endpoints: `average latency * (1
+    /// + requests in flight / relative_weight)`. `relative_weight` is the endpoint's weight divided
+    /// by the largest weight.
     pub(super) fn load_cost(&self, relative_weight: f64, now: Instant) -> f64 {
         let waiting = self.open.load(Relaxed) as f64 / relative_weight;
         (waiting + 1.0) * self.latency.decayed_micros(now) as f64

@@ -45,7 +45,7 @@ enum HostResponsiveness {
     Missed(Instant),
     /// The routes list the endpoint's host as unresponsive: see [`routes::Route::silent`].
     DeclaredUnresponsive,
-    /// The host came back at this time, after `Missed` or `Declared`.
+    /// The host came back at this time, after `Missed` or `DeclaredUnresponsive`.
     Returned(Instant),
 }
 
@@ -94,8 +94,9 @@ impl Reachability {
         };
     }
 
-    /// Returns whether clients may open a new connection. The address of a silent host may belong
-    /// to another machine by now, and only gossip can confirm that the same agent is back.
+    /// Returns whether clients may open a new connection to the endpoint. They may not while the
+    /// routes list its host as unresponsive: the address may belong to another machine by now, and
+    /// only gossip can confirm that the same agent is back.
     pub(in crate::builtin) fn allows_connect(&self, now: Instant) -> bool {
         match *lock(&self.responsiveness) {
             HostResponsiveness::Untried

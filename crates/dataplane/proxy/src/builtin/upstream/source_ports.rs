@@ -26,9 +26,10 @@ use crate::{builtin::limits::ephemeral_ports::PortRange, lock};
 
 /// Duration of TIME_WAIT on Linux.
 const TIME_WAIT_PERIOD: Duration = Duration::from_secs(60);
-/// Per TIME_WAIT period, the kernel picks source ports until one in this many ports of the range is
-/// used. Its search for a free port gets slow beyond half of the range. Up to four times this share
-/// can be in TIME_WAIT at once: two periods, each for local clients and for tunnels.
+/// In each TIME_WAIT period, the proxy lets the kernel pick source ports until it has used the port
+/// range divided by this number. After that, the proxy binds ports explicitly. The kernel's search
+/// for a free port gets slow once half of the range is used. Up to four times this share can be in
+/// TIME_WAIT at once: two periods each for local clients and for tunnels.
 const KERNEL_CHOSEN_PORTS_DIVISOR: usize = 8;
 /// Number of source ports that a connection tries to bind before it lets the kernel pick one.
 const BIND_ATTEMPTS_MAX: usize = 8;
@@ -48,8 +49,8 @@ struct SourcePortState {
 struct PortUsagePeriod {
     start: Instant,
     count: usize,
-    /// Source address of the latest connection. Ports are bound on its IP, since binding on all
-    /// addresses would conflict with the clients on this host.
+    /// Source address of the latest connection. Explicit source ports are bound on this IP, since
+    /// binding them on all addresses would conflict with the clients on this host.
     source: SocketAddr,
 }
 
@@ -67,12 +68,13 @@ impl SourcePorts {
             };
             let (socket, destination) = create()?;
             socket.set_reuseaddr(true)?;
-            // A socket with the address of its destination would connect to itself.
+            // Skip a source address that equals the destination, since the socket would connect to
+            // itself.
             if source == destination || socket.bind(source).is_err() {
                 continue;
             }
             match socket.connect(destination).await {
-                // The former connection from this port is still open.
+                // An earlier connection from this port is still open, so try the next port.
                 Err(error) if is_port_unavailable(&error) => {}
                 connected => return connected,
             }
@@ -106,7 +108,7 @@ impl SourcePortState {
         Some(source)
     }
 
-    /// Counts a connection from a source that the system has chosen.
+    /// Counts a connection whose source port the kernel has chosen.
     fn count_kernel_chosen_port(&mut self, source: SocketAddr, now: Instant) {
         let (start, count) = self
             .current_period(now)

@@ -19,7 +19,7 @@ pub const BUCKET_BOUNDS_MICROS: [u64; 14] = [
     2_500_000, 5_000_000, 10_000_000,
 ];
 
-/// Status of the whole data plane. Counts grow from the start of the listener they belong to.
+/// Status of the built-in proxy. Each port's counters are cumulative since its listener was opened.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PlaneStatus {
@@ -73,8 +73,8 @@ pub struct StandInStatus {
     pub ports: Vec<(PortKey, PortStatus)>,
 }
 
-/// Status of the tunnels of one proxy. A stream is a connection of another host's client to an
-/// instance of this host, or all its UDP sessions with one.
+/// Status of one proxy's tunnels. A stream is one TCP connection from another host's client to an
+/// instance on this host, or all UDP sessions from one host to one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TunnelStatus {
@@ -199,7 +199,8 @@ pub struct PortStatus {
     /// Only a proxy on a guest machine has such an address.
     #[serde(skip)]
     pub is_twin_taken: bool,
-    /// Whether an instance has sent data before the client did, which no HTTP server does.
+    /// Whether an instance has sent data before its client did, which shows that it is not an HTTP
+    /// server.
     pub is_foreign: bool,
     /// Connections open now.
     pub connections_open: u64,
@@ -207,7 +208,8 @@ pub struct PortStatus {
     pub connections_total: u64,
     /// Connections closed because no endpoint could be reached.
     pub connections_unserved: u64,
-    /// Connections, requests and datagrams of other machines that a private route has refused.
+    /// Number of connections, requests and datagrams from other machines that were refused because
+    /// the route is private.
     pub refused_total: u64,
     /// Address of the client that was refused last.
     pub last_refused: Option<IpAddr>,
@@ -286,7 +288,8 @@ pub struct EndpointStatus {
     /// The instance behind the tunnel, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel: Option<TunneledPort>,
-    /// Connections open now, those being opened included; in http and ws mode requests in flight.
+    /// Number of open connections, including those still connecting. In http and ws mode, the
+    /// number of requests in flight.
     pub connections_open: u64,
     /// Total number of connections that were established to the endpoint.
     pub connections_total: u64,
@@ -318,7 +321,7 @@ impl EndpointStatus {
     }
 }
 
-/// Request metrics at one moment.
+/// Snapshot of one endpoint's request metrics.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RequestStatus {
     /// Responses by the first digit of their status: 1xx to 5xx.
@@ -378,7 +381,7 @@ const PORT_IN_USE_REASON: &str = "another program listens there, or on this port
 /// Reason given for a port that a container or process on this host needs.
 const PUBLISHED_LOCALLY_REASON: &str =
     "a container of this host publishes this port, and answers there itself";
-/// Prefix of the reason given for a socket that no packet reaches.
+/// Prefix of the reason given when a port's socket is open but its nftables redirect does not work.
 const NOT_REDIRECTED_REASON_PREFIX: &str = "packets are not redirected to the proxy";
 
 impl std::fmt::Display for ListenError {

@@ -20,7 +20,7 @@ pub struct EnvoyStatus {
     pub listening: Option<SocketAddr>,
     /// Reason why the server cannot listen; `None` if it does.
     pub trouble: Option<String>,
-    /// Whether routing has begun. The server sends no responses before.
+    /// Whether the agent has started routing. Until then, the xDS server sends no responses.
     pub routing: bool,
     /// Number of resources, by type.
     #[serde(skip_deserializing)]

@@ -30,13 +30,14 @@ pub struct HaproxyStatus {
     /// Differences from the expected state that were found and repaired, such as manual changes.
     /// Counted only in runtime mode.
     pub repairs: u64,
-    /// Number of failures by step.
+    /// Number of failures, by the name of the step that failed.
     #[serde(skip_deserializing)]
     pub failures: BTreeMap<&'static str, u64>,
 }
 
 impl HaproxyStatus {
-    /// Counts a start or reload. A revival is the start of a HAProxy that had died.
+    /// Counts a start or reload of HAProxy. `is_revival` means that HAProxy was restarted after it
+    /// had died.
     pub fn count_reload(&mut self, is_revival: bool) {
         self.reloads += 1;
         self.last_reload = Some(jiff::Timestamp::now().to_string());

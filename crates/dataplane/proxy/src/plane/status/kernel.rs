@@ -12,10 +12,10 @@ use crate::traffic::{EndpointTraffic, Traffic};
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct KernelStatus {
-    /// Part of the kernel that carries the connections.
+    /// The kernel mechanism that sends connections to their endpoints.
     #[serde(skip_deserializing)]
     pub mechanism: Mechanism,
-    /// Always empty. The key is part of the API.
+    /// Always empty. Kept for API compatibility.
     pub table: String,
     /// Whether the kernel's maps match the routes.
     pub state: KernelState,
@@ -29,13 +29,14 @@ pub struct KernelStatus {
     pub last_error: Option<String>,
     /// Number of services that the kernel serves.
     pub services: usize,
-    /// Changes of services that the kernel applied.
+    /// Number of service changes that were applied to the kernel.
     pub transactions: u64,
     /// Batches of changes that the kernel rejected.
     pub failures: u64,
     /// Number of times that the BPF programs were found detached.
     pub repairs: u64,
-    /// Duration of the last change, from the route to the kernel's acknowledgement, in microseconds.
+    /// Time that the last route change took to apply, until the kernel acknowledged it, in
+    /// microseconds.
     #[serde(
         rename = "last_apply_us",
         serialize_with = "micros",
@@ -93,7 +94,7 @@ impl KernelStatus {
     }
 }
 
-/// Part of the kernel that carries the connections.
+/// The kernel mechanism that sends connections to their endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Mechanism {
@@ -121,18 +122,18 @@ pub struct KernelPort {
     pub endpoints: Vec<KernelEndpoint>,
 }
 
-/// An endpoint of a ServicePort. Its counter starts when it enters the route.
+/// An endpoint of a ServicePort. Its connection count starts when it is added to the route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KernelEndpoint {
     /// Address of the endpoint.
     pub address: SocketAddr,
     /// Share of new connections, relative to the other endpoints.
     pub turns: u64,
-    /// Connections translated to this endpoint.
+    /// Number of connections that the kernel has sent to this endpoint.
     pub connections: u64,
-    /// Always `None`: packets are not counted. The key is part of the API.
+    /// Always `None`: packets are not counted. Kept for API compatibility.
     pub packets: Option<u64>,
-    /// Always `None`: bytes are not counted. The key is part of the API.
+    /// Always `None`: bytes are not counted. Kept for API compatibility.
     pub bytes: Option<u64>,
 }
 

@@ -1,4 +1,5 @@
-//! Status of each kind of data plane: values for display only. The data planes export them.
+//! The status types of each kind of data plane. They are used only for display, and the data planes
+//! re-export them.
 
 pub(crate) mod builtin;
 pub mod envoy;
@@ -25,7 +26,7 @@ pub enum PlaneDetail {
 }
 
 impl PlaneDetail {
-    /// Returns the problems that the loop's retries cannot fix.
+    /// Returns the problems that the control loop cannot fix by retrying.
     pub fn problems(&self) -> Vec<Problem> {
         match self {
             Self::Builtin(status) => status.problems(),

@@ -103,7 +103,8 @@ pub(in super::super) async fn forward_over_http1(
     Ok(())
 }
 
-/// Parses the head of a response. An informational one goes to the client and yields `None`.
+/// Parses a response head. An informational (1xx) response is sent on to the client, and its parsed
+/// value is `None`.
 pub(in super::super) fn read_head(
     bytes: &[u8],
     client: &mut H2Client<'_>,
@@ -121,7 +122,8 @@ pub(in super::super) fn read_head(
     })
 }
 
-/// Returns whether credentials authenticate the connection to the endpoint.
+/// Returns whether the request's credentials authenticate the whole endpoint connection (NTLM,
+/// Negotiate) rather than one request.
 fn has_connection_auth(fields: &HeaderMap) -> bool {
     let names = [header::AUTHORIZATION, header::PROXY_AUTHORIZATION];
     let mut credentials = names.iter().filter_map(|name| fields.get(name));

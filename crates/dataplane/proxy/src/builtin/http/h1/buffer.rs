@@ -84,8 +84,8 @@ impl ReadBuffer {
         }
     }
 
-    /// Reads more bytes and returns their number, 0 at the end of the stream. Unconsumed bytes are
-    /// kept, so the caller must limit their amount.
+    /// Reads more bytes and returns their number, or 0 at EOF. The buffer grows to keep all
+    /// unconsumed bytes, so the caller must enforce a size limit.
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,8 +1,8 @@
-//! Chunked bodies in transit: parsed strictly and encoded again. Pure.
+//! Parses chunked bodies strictly, and re-encodes them for forwarding. No I/O.
 //!
-//! Sizes and line ends are validated and written in canonical form, and extensions are dropped.
-//! Trailers are parsed as fields, and only those that cannot change the meaning of the message are
-//! written. So the next reader finds the end of the body at the same place. RFC 9112 section 7.1.
+//! Chunk sizes and line endings are validated and written in canonical form, and extensions are
+//! dropped. Trailers are forwarded only if they cannot change the meaning of the message. This
+//! ensures that the receiver and the proxy agree on where the body ends. RFC 9112 section 7.1.
 
 use std::io::Write as _;
 
@@ -25,17 +25,18 @@ const SHORT_TRAILER_BYTES_MAX: usize = 4000;
 pub(super) enum BodyEncoding {
     /// Chunked transfer encoding, with the trailers.
     Chunks,
-    /// Like `Chunks`, but without long trailers, for a client that has not sent `TE: trailers`.
-    /// Every chunked decoder has to parse trailers, but curl fails on a line of 4 KiB.
+    /// Like `Chunks`, but drops long trailers. Used for a client that has not sent `TE: trailers`:
+    /// any client should be able to parse trailers, but curl fails on a trailer line of 4 KiB.
     ChunksWithShortTrailers,
-    /// Unframed, for a receiver that determines the end by other means.
+    /// The data without chunk framing. The receiver finds the end of the body in another way, such
+    /// as Content-Length or EOF.
     Plain,
 }
 
 impl BodyEncoding {
-    /// Writes a part of the data.
+    /// Appends a piece of body data to `out` in this encoding.
     pub(super) fn write_data(self, out: &mut Vec<u8>, data: &[u8]) {
-        // An empty chunk would end the body.
+        // Do not frame empty data as a chunk, since a chunk of size zero marks the end of the body.
         if self == Self::Plain || data.is_empty() {
             return out.extend_from_slice(data);
         }
@@ -116,11 +117,13 @@ impl ChunkedDecoder {
         self.trailers
     }
 
-    /// Consumes the input that belongs to the body, and writes it to `out`. Returns the number of
-    /// consumed bytes: all, unless the body ends earlier.
+    /// Decodes the body bytes at the start of `input`, and writes them to `out` in the encoding
+    /// `form`. Returns the number of bytes consumed, which is all of `input` unless the body ends
+    /// within it.
     ///
     /// # Errors
-    /// When the input is not a chunked body. The output until then is the beginning of a valid one.
+    /// When the input is not a valid chunked body. What was written to `out` before the error is
+    /// still a valid prefix of a body.
     pub(super) fn decode(
         &mut self,
         input: &[u8],
@@ -240,7 +243,8 @@ impl ChunkedDecoder {
         }
         let mut room = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
         let fields = match httparse::parse_headers(&trailers, &mut room) {
-            // An earlier end means that a line ends with something other than CR LF.
+            // Require httparse to consume all bytes. It stops early only if a line ends with
+            // something other than CR LF.
             Ok(httparse::Status::Complete((length, fields))) if length == trailers.len() => fields,
             _ => return Err(ChunkError::Trailers),
         };
@@ -282,8 +286,8 @@ pub(super) fn parse_trailers(trailers: &[u8]) -> Vec<httparse::Header<'_>> {
     }
 }
 
-/// Returns whether a field is allowed in trailers: none that controls the interpretation, routing
-/// or authentication of the message (RFC 9110, 6.5.1).
+/// Returns whether a field is allowed in trailers. Fields that control the interpretation, routing
+/// or authentication of the message are not (RFC 9110, 6.5.1).
 fn is_allowed_trailer(name: &str) -> bool {
     const OTHER_FORBIDDEN_TRAILERS: [&str; 6] = [
         "cache-control",

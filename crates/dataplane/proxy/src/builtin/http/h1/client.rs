@@ -1,4 +1,4 @@
-//! The client's side of an exchange over HTTP/1.1. Its requests go to endpoints over HTTP/1.1 too.
+//! Handles one request from an HTTP/1.1 client, and forwards it to an endpoint over HTTP/1.1.
 //!
 //! If a request and its response each arrive in one read, they take a fast path. The futures of all
 //! other paths are boxed.
@@ -98,7 +98,7 @@ impl ClientConnection<'_> {
     }
 }
 
-/// An HTTP/1.1 client during one request: the side to which the response is written.
+/// The client side of one HTTP/1.1 request, to which the response is written.
 struct H1Client<'a> {
     to: Writer<'a>,
     address: &'a SocketAddr,
@@ -108,7 +108,8 @@ struct H1Client<'a> {
     head: RequestProperties,
     /// Unsent bytes of an informational (1xx) response.
     interim: Vec<u8>,
-    /// What to do with the connection afterwards. Stays a reset until the response is complete.
+    /// What to do with the client's connection after this request. The initial value resets the
+    /// connection, and is replaced only when the response is complete.
     next: ConnectionNextStep,
 }
 
@@ -144,7 +145,9 @@ impl<'a> ClientSide for H1Client<'a> {
     ) -> Result<(), AttemptError> {
         let mut link = H1Connection::open(attempt, attempt.begun, self.login.as_ref()).await?;
         if link.login.is_none() {
-            // Any earlier connection-based authentication ended with its connection.
+            // This endpoint connection is not authenticated, so the client's earlier NTLM or
+            // Negotiate login, if any, no longer applies. Start a new one if this request has such
+            // credentials.
             *self.login = if self.head.authenticates_connection {
                 Some(link.reserve_for_auth(attempt.upstream()))
             } else {
@@ -175,7 +178,8 @@ impl<'a> ClientSide for H1Client<'a> {
         link.pool_if_reusable(response.head.keep_alive, &progress, response.at, attempt);
         if self.to.write(&request.out).await.is_ok() {
             exchange.record_body(response.body_bytes, true);
-            // The rest of a body must never be read as a request.
+            // Discard any unread part of the request body before reusing the client's connection.
+            // Otherwise it would be parsed as the next request.
             let keeps_client = response.head.keeps_client
                 && (request.rest.body.is_finished()
                     || box_cold_future(request.rest.discard_body()).await);
@@ -321,15 +325,16 @@ impl H1Client<'_> {
         }))
     }
 
-    /// Sends the rest of the request after the end of the response, and updates in `head` which
-    /// connections are kept.
+    /// Sends the rest of the request body after the response has ended. Updates `head` to say
+    /// whether the client connection and the endpoint connection can be reused.
     async fn finish_upload(
         &self,
         upload: &mut Upload<'_>,
         head: &mut ResponseProperties,
         attempt: &Attempt<'_>,
     ) -> UploadEnd {
-        // Without `100 Continue`, the client of a rejected request sends no body.
+        // A client that waits for `100 Continue` and gets an error status instead never sends its
+        // body.
         if self.head.expects_continue && !is_success(head.status) {
             return UploadEnd::Abandoned;
         }
@@ -362,7 +367,8 @@ impl H1Client<'_> {
         set_socket_options(link.stream.tcp(), None);
         self.to.write(&request.out).await?;
         exchange.record_body(0, true);
-        // Dropping the record writes its line now, and not at the end of the connection.
+        // Drop the access log record, so that its line is written now rather than when the upgraded
+        // connection ends.
         exchange.record = None;
         let (from, to) = link.split(attempt.upstream());
         // Either side may have sent bytes of the new protocol together with its head.
@@ -385,9 +391,9 @@ impl H1Client<'_> {
 }
 
 impl RequestRemainder<'_> {
-    /// Sends the rest of the request body, and then waits for the client to disconnect. Also fails
-    /// if the endpoint has left the routes and its host is gone, since the endpoint connection has
-    /// no timeout of its own.
+    /// Sends the rest of the request body, and then watches for the client to disconnect. Completes
+    /// only with an error, such as when the endpoint has left the routes and its host is gone. That
+    /// case is checked here because the endpoint connection has no timeout during an upload.
     async fn send(
         &mut self,
         to: &Writer<'_>,
@@ -420,9 +426,9 @@ impl RequestRemainder<'_> {
         matches!(discarding.await, Ok(Ok(())))
     }
 
-    /// Forwards the client's half-close to the endpoint, which would also see it without a proxy.
-    /// Pipelined requests stay in the read buffer; this stops watching the client when the buffer
-    /// is full.
+    /// Waits for the client to half-close its connection, and forwards that to the endpoint, as if
+    /// there were no proxy. Pipelined requests that arrive meanwhile stay in the read buffer.
+    /// Returns early if that buffer fills up.
     ///
     /// # Errors
     /// When the client has reset the connection.

@@ -1,4 +1,5 @@
-//! The endpoint's side of an exchange over HTTP/1.1, for clients of all versions.
+//! Sends a request to an endpoint over HTTP/1.1 and reads its response head. Used for both HTTP/1.1
+//! and HTTP/2 clients.
 
 use std::{
     io::ErrorKind::{BrokenPipe, ConnectionReset},
@@ -82,7 +83,8 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
         Poll::Ready(match written {
             Err(_) if self.sent == 0 => Err(AttemptError::Unsent),
             Err(error) if is_host_unreachable(&error) => Err(AttemptError::Vanished),
-            // Go on to read: the endpoint may have sent an error response before it closed.
+            // Ignore the write error and read the response: the endpoint may have sent an error
+            // response before it closed.
             Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => Ok(()),
             written => written.map_err(|_| AttemptError::Lost),
         })
@@ -124,7 +126,8 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
         Poll::Ready(Err(failure))
     }
 
-    /// Lets the kernel monitor the host; it fails the connection if the host is gone.
+    /// Enables short TCP timeouts, so that the kernel fails the connection if the endpoint's host
+    /// is gone. Always returns `Pending`, since the loss shows up as an I/O error.
     fn poll_host_loss(&mut self, _: &mut Context<'_>) -> Poll<()> {
         if !std::mem::replace(&mut self.is_watched, true) {
             enable_fast_host_loss_detection(self.from.half.tcp());

@@ -1,5 +1,5 @@
-//! Connection to an endpoint while an HTTP/1.1 request uses it. It comes from the pool of the
-//! endpoint, or is opened.
+//! The endpoint connection of an HTTP/1.1 request, which is either taken from the endpoint's pool
+//! or newly opened.
 
 use std::{
     sync::{
@@ -48,12 +48,12 @@ impl H1Connection {
         }
     }
 
-    /// Takes an idle connection for a request that is sent `now`, or opens a new one. Prefers the
-    /// connection that the client has authenticated, given by `login`. A request that cannot be
-    /// retried is not sent on any other pooled connection that is about to close.
+    /// Takes an idle connection from the pool, or opens a new one. If the client has authenticated
+    /// a connection (`login`), that connection is preferred. Apart from it, a request that cannot
+    /// be retried gets no pooled connection that the endpoint may be about to close.
     ///
     /// # Errors
-    /// When the endpoint cannot be connected to.
+    /// When connecting to the endpoint fails.
     pub(super) async fn open(
         attempt: &Attempt<'_>,
         now: Instant,

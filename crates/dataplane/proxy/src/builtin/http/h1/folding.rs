@@ -9,7 +9,8 @@ use crate::builtin::http::{head_error::HeadError, header_fields::HeaderKind};
 /// ends the head are left alone.
 ///
 /// # Errors
-/// When a field that frames the body is folded: the sender may have meant another end of the body.
+/// When a header that determines the body's length is folded, since the sender and the proxy might
+/// then disagree on where the body ends.
 pub(super) fn unfold_header_lines(section: &mut [u8]) -> Result<(), HeadError> {
     let (mut start, mut is_continued) = (0, false);
     while let Some(length) = section[start..].iter().position(|byte| *byte == b'\n') {

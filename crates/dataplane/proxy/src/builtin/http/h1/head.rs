@@ -1,8 +1,9 @@
-//! Common parts of request and response heads: the fields for framing and connection, and the
-//! encoding of a field. Pure.
+//! Code that request and response heads share: it interprets the framing and connection headers,
+//! and encodes header fields. No I/O.
 //!
-//! httparse parses heads. A head is never forwarded as received but written anew from the parsed
-//! fields, so that the next reader cannot interpret it differently. RFC 9112 sections 5 and 6.
+//! httparse parses the heads. A head is never forwarded as received. It is re-encoded from the
+//! parsed fields, so that the receiver cannot interpret it differently from the proxy. RFC 9112
+//! sections 5 and 6.
 
 use std::mem::MaybeUninit;
 
@@ -38,10 +39,10 @@ pub(super) fn with_field_buffers<'a, T>(
     }
 }
 
-/// Checks the length of a head that may be incomplete.
+/// Checks that a head, which may be incomplete, is within the size limit.
 ///
 /// # Errors
-/// When it is too long already.
+/// When `bytes` exceeds the limit.
 pub(super) fn check_head_length(bytes: &[u8]) -> Result<(), HeadError> {
     if bytes.len() <= HEAD_BYTES_MAX {
         return Ok(());
@@ -53,11 +54,12 @@ pub(super) fn check_head_length(bytes: &[u8]) -> Result<(), HeadError> {
     })
 }
 
-/// Returns whether a head may end after the first `searched` bytes. If not, parsing it again is
-/// useless, and expensive if the client sends one byte at a time.
+/// Returns whether the bytes after the first `searched` ones may contain the blank line that ends a
+/// head. If not, the caller can skip parsing, which would be expensive for a client that sends one
+/// byte at a time.
 pub(super) fn may_contain_head_end(bytes: &[u8], searched: usize) -> bool {
     let lines = bytes[searched.saturating_sub(3)..].split(|byte| *byte == b'\n');
-    // The first line may have begun earlier, and the last one is incomplete.
+    // Ignore the first and last piece: neither is known to be a whole line.
     let mut lines = lines.skip(1).peekable();
     while let Some(line) = lines.next() {
         if lines.peek().is_some() && (line.is_empty() || line == b"\r") {
@@ -108,7 +110,8 @@ pub(super) struct HeadInfo<'a> {
 }
 
 impl<'a> HeadInfo<'a> {
-    /// Gathers the properties, and writes the kind of each field to `kinds`.
+    /// Extracts the message's properties from its header fields, and writes the kind of each field
+    /// to `kinds`.
     ///
     /// # Errors
     /// When the end of the message is ambiguous, or the Connection header is too long.
@@ -149,8 +152,8 @@ impl<'a> HeadInfo<'a> {
                     facts.length = Some(length);
                 }
                 HeaderKind::TransferEncoding => {
-                    // Any other transfer coding, or `chunked` twice, would have to be decoded by
-                    // the proxy.
+                    // Reject any other transfer coding, and a repeated `chunked`, since the proxy
+                    // would have to decode them.
                     if facts.is_chunked || !is_1_1 || !value.eq_ignore_ascii_case(b"chunked") {
                         return Err(HeadError::Coding);
                     }

@@ -88,7 +88,7 @@ pub(super) enum ConnectionEnd {
     Silent,
 }
 
-/// Next step after a response.
+/// What to do with a client's connection after a response.
 #[derive(Debug)]
 enum ConnectionNextStep {
     /// Read another request. Holds the time at which the response was complete.
@@ -143,8 +143,9 @@ enum RequestReadError {
     Rejected(ProxyError),
 }
 
-/// Serves requests until either side closes the connection or, if `is_new`, until the client has
-/// sent nothing for a while.
+/// Serves requests until either side closes the connection. If the connection `is_new`, also
+/// returns when the client sends nothing for a while, since it may expect the server to speak
+/// first.
 pub(super) async fn serve_connection(
     client: &mut TcpStream,
     caller: Caller,
@@ -222,8 +223,9 @@ impl ClientConnection<'_> {
         )
     }
 
-    /// Waits for a request. Its first `searched` bytes were examined before. `since` is the time at
-    /// which the client became idle or began the request.
+    /// Polls for the next request head. `searched` is the number of buffered bytes that earlier
+    /// calls have already scanned. `since` is the time at which the client became idle or began the
+    /// request.
     fn poll_request(
         &mut self,
         cx: &mut Context<'_>,
@@ -271,7 +273,8 @@ impl ClientConnection<'_> {
                     RequestReadError::End(ConnectionEnd::Silent)
                 }
                 Poll::Pending => {
-                    // A request has its own timeout, regardless of the idle time before it.
+                    // Restart the timer when a request begins, so that the idle time before it does
+                    // not count against its timeout.
                     if std::mem::take(&mut is_begun) {
                         *since = Instant::now();
                     }

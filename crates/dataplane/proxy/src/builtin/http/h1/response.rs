@@ -148,7 +148,7 @@ pub(super) fn to_proxy_error(head: &[u8], error: HeadError) -> ProxyError {
     ProxyError::MalformedResponse(fault.into())
 }
 
-/// Returns the name in the first line that is not a valid field, if it has one.
+/// Finds the first malformed header line, and returns its field name if it has one.
 fn first_invalid_field_name(head: &[u8]) -> Option<String> {
     let joined = unfolded_copy(head);
     let head = joined.as_deref().unwrap_or(head);
@@ -245,12 +245,12 @@ pub(super) fn parse_and_rewrite_head(
         };
         let is_reused = match reuse {
             ClientReuse::Possible => true,
-            // The client got no `100 Continue`, so it is unknown whether its next bytes are the
-            // body or another request.
+            // Close the connection: the client got no `100 Continue`, so its next bytes could be
+            // either the body or another request.
             ClientReuse::AfterUpload if request.expects_continue => false,
-            // Clients such as curl stop uploading when a response closes the connection. So close
-            // it after an error status, unless that status is a step of a connection-based login
-            // (NTLM, Negotiate).
+            // The upload is still running. Clients such as curl stop uploading when a response
+            // closes the connection, so close it after an error status. Keep it open if that status
+            // is a step of a connection-based login (NTLM, Negotiate).
             ClientReuse::AfterUpload => {
                 head.keep_alive.is_some()
                     && (is_success(head.status) || request.authenticates_connection)

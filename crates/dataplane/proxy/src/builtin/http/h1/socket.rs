@@ -1,4 +1,4 @@
-//! The two halves of a connection, each with the counter of its bytes.
+//! The read and write halves of a connection. Each counts the bytes that it transfers.
 
 use std::{
     future::poll_fn,
@@ -76,7 +76,7 @@ impl Writer<'_> {
     }
 }
 
-/// Writes the bytes after the first `sent` ones, and adds their number to `sent` and `counter`.
+/// Writes `bytes[*sent..]`, and adds the number of bytes written to both `sent` and `counter`.
 pub(super) fn poll_write(
     cx: &mut Context<'_>,
     to: Socket<'_>,

@@ -28,7 +28,7 @@ pub(in super::super) enum BodyPart {
 
 /// Source of a message body that is relayed from or to an HTTP/2 peer.
 pub(in super::super) trait BodySource {
-    /// Returns whether the message ends with its head. Valid before the first part is taken.
+    /// Returns whether the message has no body. Only valid before the first part is read.
     fn is_empty(&self) -> bool;
 
     /// Returns the number of body bytes received so far.
@@ -37,7 +37,8 @@ pub(in super::super) trait BodySource {
     /// Waits for the next part of the body. Must not be called after the last part.
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<BodyPart>>;
 
-    /// Coalesces the frames that have already arrived, if the source has frames.
+    /// Merges the DATA frames that have already arrived into one buffer, to save memory. Does
+    /// nothing for a source that is not HTTP/2.
     fn coalesce_received(&mut self, _: &mut Context<'_>) {}
 }
 
@@ -49,8 +50,8 @@ pub(in super::super) struct H2Body {
     /// Data that arrived while the latest part was being relayed. The stream's flow-control window
     /// limits its size.
     coalesced: BytesMut,
-    /// Size of the latest part. Its flow-control capacity is released once that part has been
-    /// relayed.
+    /// Size in bytes of the last part returned. Its flow-control capacity is released once the part
+    /// has been relayed.
     unreleased_bytes: usize,
     received_bytes: u64,
     /// Parts of a request received so far; `None` if they exceed [`REPLAY_BYTES_MAX`].
@@ -154,7 +155,7 @@ pub(in super::super) async fn run_while_coalescing_frames<T>(
     .await
 }
 
-/// Sends a body to its end, and shows each part to `inspect`.
+/// Sends the whole body from `source`, and calls `inspect` with each part.
 ///
 /// # Errors
 /// When reading from `source` or writing to `to` fails.

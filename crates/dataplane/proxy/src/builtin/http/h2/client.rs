@@ -1,5 +1,5 @@
-//! The client's side of an exchange over HTTP/2. Its requests go to endpoints in the version that
-//! they support.
+//! Handles one request from an HTTP/2 client. It is forwarded over HTTP/2 if the endpoint supports
+//! that, and over HTTP/1.1 otherwise.
 
 use std::{
     future::poll_fn,
@@ -73,7 +73,7 @@ pub(in super::super) struct H2Request {
     pub(in super::super) body: H2Body,
 }
 
-/// An HTTP/2 client during one request: the stream on which the response is sent.
+/// The client side of one HTTP/2 request: the stream on which the response is sent.
 #[derive(Debug)]
 pub(in super::super) struct H2Client<'a> {
     pub(super) respond: SendResponse<Bytes>,
@@ -171,7 +171,7 @@ impl ClientSide for H2Client<'_> {
         self.permit = None;
         let outcome = endpoint::forward_over_http2(link, self, request, exchange, attempt).await;
         if matches!(outcome, Err(AttemptError::Stale)) {
-            // Another connection needs the body from its beginning.
+            // Rewind the request body, so that a retry on another connection can send all of it.
             let is_rewound = request.body.rewind();
             if !is_rewound {
                 return Err(ProxyError::ConnectionTerminated.into());
@@ -251,7 +251,7 @@ impl H2Client<'_> {
         if self.is_grpc && grpc::has_error_status(&head.headers) {
             exchange.call.fail();
         }
-        // The response to a gRPC call ends it, so an upload is of no use after that.
+        // A gRPC call is over once its response has ended, so its upload is not continued.
         let keeps_uploading = !upload.progress.is_complete() && !self.is_grpc;
         if keeps_uploading && !self.is_head {
             // Remove Content-Length: once curl has a body of known length it reads no more frames,
@@ -278,7 +278,7 @@ impl H2Client<'_> {
         }
         exchange.record_body(body.received_bytes(), outcome.is_ok());
         if let Err(CopyError::From(error)) = &outcome {
-            // A transfer that broke on one side must not look complete on the other.
+            // Reset the client's stream, so that the truncated response does not look complete.
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
             let reason = cause.and_then(h2::Error::reason);
             let reason = reason.unwrap_or(Reason::INTERNAL_ERROR);

@@ -1,4 +1,4 @@
-//! The endpoint's side of an exchange over HTTP/2, for clients of the same version.
+//! Forwards the request of an HTTP/2 client to an endpoint over HTTP/2.
 
 use std::{
     future::poll_fn,
@@ -47,7 +47,8 @@ pub(super) async fn forward_over_http2(
         };
         let sent = body::send_body(&mut request.body, &mut to, on_part).await;
         if sent.is_err() {
-            // An endpoint that needs no more of the body says so with this code (RFC 9113, 8.1).
+            // A reset with `NO_ERROR` means that the endpoint needs no more of the body (RFC 9113,
+            // 8.1).
             let reset = poll_fn(|cx| Poll::Ready(to.poll_reset(cx))).await;
             if matches!(reset, Poll::Ready(Ok(Reason::NO_ERROR))) {
                 progress.record_endpoint_closing();
@@ -56,8 +57,8 @@ pub(super) async fn forward_over_http2(
         progress.record_end(sent)
     });
     let mut upload = Upload::new(sending, &progress);
-    // This block drops the host probe as soon as the response head arrives, because other requests
-    // wait for the probe's lock.
+    // The block ends the `detect_host_loss` future as soon as the response head arrives. That
+    // future may hold the lock of the host probe, which other requests wait for.
     let (head, body) = {
         let received_bytes = attempt.upstream().received_bytes.load(Relaxed);
         let host_loss = pin!(detect_host_loss(attempt, received_bytes));
@@ -135,9 +136,9 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
     }
 }
 
-/// Completes when the endpoint's host does not respond, for a request that another endpoint can
-/// serve. The other requests on the connection continue, as the interruption may be short; new ones
-/// go to other endpoints.
+/// Probes the endpoint's host, and completes if it does not respond and the request can be retried
+/// on another endpoint. If the host does not respond, new requests go to other endpoints. Other
+/// requests in flight on the connection continue, since the outage may be short.
 async fn detect_host_loss(attempt: &Attempt<'_>, received_bytes: u64) {
     let (upstream, pool) = (attempt.upstream(), &attempt.port.pool);
     // Any data since the request was sent shows that the host is alive.

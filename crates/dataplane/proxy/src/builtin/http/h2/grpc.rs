@@ -1,5 +1,5 @@
-//! Outcome of gRPC calls, which have the HTTP status 200 whatever happens (gRPC's
-//! `PROTOCOL-HTTP2.md`).
+//! Determines whether a gRPC call has failed. The HTTP status does not show that, since it is 200
+//! for failed calls too (gRPC's `PROTOCOL-HTTP2.md`).
 //!
 //! If an instance resets a stream with `CANCEL`, `ENHANCE_YOUR_CALM` or `INADEQUATE_SECURITY`, the
 //! client gets that code.
@@ -11,8 +11,8 @@ use hyper::HeaderMap;
 
 use crate::builtin::metrics::call::ClientDeadline;
 
-/// Codes of a reset stream that a gRPC client reports as a status of its own (`CANCELLED`,
-/// `RESOURCE_EXHAUSTED`, `PERMISSION_DENIED`). The other codes are errors of the instance.
+/// RST_STREAM error codes that a gRPC client maps to a specific status (`CANCELLED`,
+/// `RESOURCE_EXHAUSTED`, `PERMISSION_DENIED`). Any other code counts as an error of the instance.
 pub(super) const RESET_CODES_WITH_GRPC_STATUS: [Reason; 3] = [
     Reason::CANCEL,
     Reason::ENHANCE_YOUR_CALM,

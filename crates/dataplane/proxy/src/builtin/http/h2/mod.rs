@@ -54,8 +54,9 @@ const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Maximum memory overhead, in bytes, of the small DATA frames that are buffered on one connection
 /// before they are coalesced.
 const FRAME_OVERHEAD_BYTES_MAX: usize = 128 << 20;
-/// Number of cancelled streams for which late data is tolerated. Data on further ones counts as a
-/// peer error, and 1,024 such errors close a connection, however old it is. A client may repeatedly
+/// Maximum number of reset streams per connection that the crate `h2` remembers, so that it can
+/// ignore their late frames. A frame for a forgotten stream counts as a peer error, and 1,024 such
+/// errors over a connection's lifetime close it. The limit is high because a client may repeatedly
 /// cancel all of its requests at once.
 const RESET_STREAMS_MAX: usize = 4 * STREAMS_MAX as usize;
 
@@ -92,8 +93,8 @@ fn stream_window(streams: usize) -> u32 {
     (STREAM_WINDOW_BYTES / share).max(STREAM_WINDOW_BYTES_MIN)
 }
 
-/// Serves an HTTP/2 client until either side ends the connection. `early` is the beginning of its
-/// preface.
+/// Serves an HTTP/2 client until either side ends the connection. `early` holds the bytes that were
+/// already read from the client.
 pub(super) async fn serve(
     client: TcpStream,
     early: Bytes,
@@ -176,9 +177,9 @@ pub(super) async fn serve(
             }
         }
     }
-    // Streams end with the connection, but uploads that outlast their response must go on. Such a
-    // client disconnects right after sending its last byte, while up to a whole flow-control window
-    // of the body may not have reached the endpoint yet.
+    // Dropping the connection ends its streams, but wait for the uploads that continue after their
+    // response. Their client may disconnect right after sending its last byte, while up to a whole
+    // flow-control window of the body has not reached the endpoint yet.
     drop(connection);
     while client.late_uploads.load(Relaxed) > 0 && streams.join_next().await.is_some() {}
 }
@@ -186,7 +187,7 @@ pub(super) async fn serve(
 /// Sends a PING to the client after an upload that has outlasted its response. curl 7 does not
 /// notice that its own last frame has closed the stream until it receives another frame.
 fn ping_client(pings: &mut PingPong) {
-    // Takes the reply to the previous ping. While that is missing, no further one is sent.
+    // Consume the reply to the previous ping: `h2` sends no new ping while one is outstanding.
     let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));
     let _ = pings.send_ping(Ping::opaque());
 }

@@ -22,7 +22,8 @@ use super::CopyError;
 use crate::{builtin::limits::client_capacity::pipes_max, lock};
 use sys::process::descriptors;
 
-/// Capacity of a pipe in bytes: four times Linux's default, so that a pair of calls moves more.
+/// Capacity of a pipe in bytes. It is four times Linux's default, so that each pair of `splice`
+/// calls moves more data.
 const PIPE_BYTES: usize = 256 * 1024;
 /// Maximum number of pipes that are kept for reuse; each takes two file descriptors.
 const IDLE_PIPES_MAX: usize = 32;

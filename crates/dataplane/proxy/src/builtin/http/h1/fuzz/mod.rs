@@ -1,11 +1,12 @@
-//! Fuzz target for heads, bodies and the pool. Whatever a client or an endpoint sends:
+//! Fuzz target for HTTP/1.1 heads, bodies and the connection pool. It checks these properties for
+//! any bytes that a client or an endpoint sends:
 //!
-//! - The result does not depend on the pieces in which the bytes arrive.
-//! - A message ends where the [`reference`] reader finds its end, and is forwarded with the same
+//! - The result does not depend on how the bytes are split into reads.
+//! - A message ends where the [`reference`] parser says it ends, and is forwarded with the same
 //!   data.
-//! - What is forwarded has one reading only, and a broken message never looks complete.
-//! - The pool returns a connection only if nothing followed the response, and within the time that
-//!   the endpoint has announced.
+//! - The forwarded message is unambiguous, and a truncated message never looks complete.
+//! - The pool reuses a connection only if no bytes followed the response, and only within the
+//!   endpoint's keep-alive timeout.
 
 mod reference;
 
@@ -38,7 +39,7 @@ use crate::builtin::{
 const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);
 /// Maximum number of messages that are read from one connection.
 const MESSAGES_MAX: usize = 8;
-/// Requests to which an endpoint responds.
+/// Requests that the fuzz input is treated as a response to.
 const REQUESTS: [&str; 4] = [
     "GET / HTTP/1.1\r\nHost: w\r\n\r\n",
     "GET / HTTP/1.1\r\nHost: w\r\nTE: trailers\r\n\r\n",
@@ -46,23 +47,23 @@ const REQUESTS: [&str; 4] = [
     "GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n",
 ];
 
-/// A forwarded message.
+/// A message as the proxy forwarded it.
 #[derive(Debug, PartialEq, Eq)]
 struct ForwardedMessage {
-    /// Lines of the head, except for the date.
+    /// Lines of the forwarded head, without the Date header.
     lines: Vec<Vec<u8>>,
-    /// `None` if the body broke off.
+    /// The forwarded body; `None` if it was truncated.
     data: Option<Vec<u8>>,
 }
 
-/// The proxy's end of a connection, and its peer.
+/// Fuzz harness: the proxy's end of a connection, and the scripted peer that sends it the input.
 struct Relay<'a> {
     link: H1Connection,
     wire: ScriptedPeer<'a>,
     text: &'a [u8],
     /// Bytes that were read from the socket.
     received: AtomicU64,
-    /// Length of the complete messages so far, according to the reference.
+    /// Total length in bytes of the complete messages so far, according to the reference parser.
     offset: usize,
     forwarded: Vec<ForwardedMessage>,
 }
@@ -197,8 +198,8 @@ impl<'a> Relay<'a> {
         Some((head, parsed))
     }
 
-    /// Relays the body of `head` after the new head in `out`, and checks the whole message. Returns
-    /// `None` if it breaks off.
+    /// Relays the body of the received `head`, appending it to the rewritten head in `out`, and
+    /// checks the whole message. Returns `None` if the body is truncated.
     async fn body(
         &mut self,
         head: &Head<'_>,
@@ -247,7 +248,7 @@ impl<'a> Relay<'a> {
         Some(())
     }
 
-    /// Panics unless the proxy has consumed as many bytes as the reference.
+    /// Panics unless the proxy has consumed as many bytes as the reference parser.
     fn assert_consumed(&mut self) {
         let consumed = *self.received.get_mut() as usize - self.link.read_buffer.bytes().len();
         assert_eq!(consumed, self.offset);

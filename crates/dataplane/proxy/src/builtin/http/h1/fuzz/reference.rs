@@ -4,7 +4,7 @@
 /// Head of a message, read leniently.
 #[derive(Debug)]
 pub(super) struct Head<'a> {
-    /// The head as it was sent, with its last line end.
+    /// The raw bytes of the head, including the final line ending.
     pub(super) bytes: &'a [u8],
     first_line: &'a [u8],
     fields: Vec<(&'a [u8], &'a [u8])>,
@@ -14,9 +14,9 @@ pub(super) struct Head<'a> {
 #[derive(Debug)]
 pub(super) struct Body {
     pub(super) data: Vec<u8>,
-    /// Length with the framing.
+    /// Length of the body on the wire in bytes, including any chunk framing.
     pub(super) length: usize,
-    /// Whether its framing leaves no room for interpretation.
+    /// Whether the body's framing is unambiguous.
     pub(super) is_canonical: bool,
 }
 
@@ -60,7 +60,7 @@ impl<'a> Head<'a> {
         named.map(|field| field.1).collect()
     }
 
-    /// Returns whether a further message on the connection is safe.
+    /// Returns whether the connection may safely carry another message after this one.
     pub(super) fn allows_keep_alive(&self) -> bool {
         let lists = self.values("connection");
         let mut words = lists
@@ -98,8 +98,8 @@ impl<'a> Head<'a> {
         }
     }
 
-    /// Reads the body from the bytes after the head, which end with the connection. Returns `None`
-    /// if it is incomplete.
+    /// Parses the body from `rest`, which holds all bytes from the end of the head to EOF. Returns
+    /// `None` if the body is incomplete.
     pub(super) fn body(&self, rest: &[u8], kind: MessageKind) -> Option<Body> {
         let lengths = self.values("content-length");
         let length = match (kind, &self.values("transfer-encoding")[..], lengths.last()) {
@@ -156,13 +156,13 @@ fn chunks(text: &[u8]) -> Option<Body> {
     }
 }
 
-/// Removes the first line, with its end, from `text`.
+/// Removes the first line from `text`, and returns it with its line ending.
 fn take_line<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
     let end = text.iter().position(|byte| *byte == b'\n')?;
     text.split_off(..=end)
 }
 
-/// Name and value in a line.
+/// Splits a header line into its name and value.
 fn field(line: &[u8]) -> (&[u8], &[u8]) {
     let mut parts = line.splitn(2, |byte| *byte == b':').map(<[u8]>::trim_ascii);
     (
