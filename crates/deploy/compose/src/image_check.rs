@@ -86,7 +86,8 @@ async fn check_data_path(
     let project = plan.project;
     let service = &project.services[name];
     let has_files = async |path: &str| has_files_at(docker, plan, &container.records, path).await;
-    // A change of volume is covered by the other data checks.
+    // Only look at mounts whose source stays the same. The other data checks cover a change of
+    // source.
     let keeps_data = |record: &&MountRecord| {
         project.scan.contents_of(Some(&record.source)).files == FileState::Data
             && project.next_mount_source(name, record).as_ref() == Some(&record.source)
@@ -164,8 +165,8 @@ async fn unverified_path_warning(
     Some(FailedCheck::data_at_risk(name, problem))
 }
 
-/// Whether these mounts have files at a path of their container. An unreadable mount counts as
-/// filled.
+/// Whether a container with these mounts would find files at `path`. An unreadable mount is assumed
+/// to have files.
 async fn has_files_at(
     docker: &DockerClient,
     plan: &Plan<'_>,
@@ -178,7 +179,7 @@ async fn has_files_at(
     let Some((innermost, rest)) = around.max_by_key(|(mount, _)| mount.path.len()) else {
         return false;
     };
-    // Mounting a missing source would create it.
+    // Do not inspect a missing or empty source, because mounting a missing one would create it.
     if !plan
         .project
         .scan

@@ -67,7 +67,8 @@ impl Invocation {
         console: Console,
     ) -> Result<BTreeSet<String>, Error> {
         if let Some(stage) = self.stage() {
-            // The planner reports unknown names, with their lines.
+            // Skip unknown names. The laptop reports them, with their line numbers in
+            // `sidecar.yaml`.
             return Ok(stage
                 .services
                 .iter()

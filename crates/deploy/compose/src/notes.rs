@@ -113,8 +113,8 @@ pub fn plan_notes(plan: &Plan<'_>, compose: &str) -> Vec<String> {
             ));
         }
     }
-    // Skip this note if there is a warning about another project, since it could lead the user to
-    // start a second database.
+    // Skip this note if a similar project under another name was found. Its advice could then lead
+    // the user to start a second database.
     if !awaited.is_empty() && unmanaged::similar_project_warnings(plan).is_empty() {
         let awaited = format_list(awaited);
         let unseen = if plan.cluster.is_guest {
@@ -148,7 +148,7 @@ pub fn recurring_notes(plan: &Plan<'_>) -> Vec<String> {
         .collect()
 }
 
-/// The notes that still hold when `sidecar up` has deployed to all hosts.
+/// The notes for `sidecar up`: only those that are still true once it has deployed to all hosts.
 #[derive(Debug, Default)]
 pub struct UpNotes {
     /// Warnings that the user may need to act on.
@@ -373,8 +373,8 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
         ))
     };
     let mut notes = Vec::from_iter(plan.service_names().filter_map(|name| note(name)));
-    // A service classified as a one-off tool may really be a server, which only its image would
-    // show.
+    // List the services classified as one-off tools, since the Compose file alone cannot show
+    // whether one of them is really a server.
     if !plan.tools.is_empty() {
         notes.push(format!(
             "These services start only with `docker compose run`: {}. If one should keep running, \
@@ -477,8 +477,8 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
     notes
 }
 
-/// Warns about what this deploy cannot guarantee: orphans stay, and requests to plain Compose
-/// containers may fail.
+/// Returns warnings about the limits of this deploy: services removed from the Compose file keep
+/// running, and requests to containers of plain Compose may fail.
 pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem> {
     let mut warnings = Vec::new();
     let orphans = Vec::from_iter(release.orphans().cloned());

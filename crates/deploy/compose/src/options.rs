@@ -38,11 +38,11 @@ pub struct Stage {
     pub arriving: Vec<String>,
     #[serde(rename = "stage")]
     pub kind: StageKind,
-    /// The services to which the stage applies. In the preflight checks, those that the user has
-    /// named.
+    /// The services that this stage acts on. For the preflight checks, these are the services named
+    /// on the command line.
     pub subjects: Vec<String>,
-    /// The IDs of containers that restart with a dependency or because of `--recreate`. A single
-    /// stage cannot determine these itself.
+    /// The IDs of containers that must restart with a dependency or because of `--recreate`. They
+    /// are passed in because a stage sees only part of the deploy.
     pub restarted: Vec<String>,
     /// The services for which the user was already told that the old container stops before the new
     /// one starts.
@@ -56,7 +56,8 @@ pub struct Stage {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_tracked: bool,
     /// The IDs of the containers that the preflight checks found outdated. The host fills this in.
-    /// `None` after a failed stage, whose rollback may have brought back others.
+    /// `None` after a failed stage, because its rollback may have restored containers that are not
+    /// in the list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outdated: Option<BTreeSet<String>>,
 }

@@ -17,14 +17,15 @@ use serde::{Deserialize, Serialize};
 pub const WARNING_PREFIX: &str = "! ";
 pub const NOTE_PREFIX: &str = "· ";
 
-/// The actions that concern images rather than containers.
+/// The action in a progress line for building an image. `PULL_ACTION` is the one for pulling an
+/// image.
 pub const BUILD_ACTION: &str = "build";
 pub const PULL_ACTION: &str = "pull";
 /// The action that checks a new container's error rate under traffic.
 pub const WATCH_CALLS_ACTION: &str = "watch under calls";
 /// Prefix of the reason given when [`WATCH_CALLS_ACTION`] saw no traffic.
 pub const NO_REQUESTS_REASON: &str = "no requests seen";
-/// The noun for stand-ins in a step's subject, where they are counted rather than named.
+/// The word for stand-ins in a progress line, which gives their number instead of their names.
 pub const STAND_IN_NOUN: &str = "stand-in";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -75,8 +75,8 @@ fn check_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
                  join` on the others",
             );
         let check = FailedCheck::new(CheckCode::NoGossipKey, NO_SUBJECTS, problem);
-        // During `sidecar up` this is no error, because it gives the hosts a cluster key before its
-        // first stage.
+        // A missing key is not an error during `sidecar up`, which gives the hosts a cluster key
+        // before its first stage.
         return plan.stage.is_none().then_some(check);
     }
     (!status.ready).then(|| {
@@ -142,8 +142,8 @@ fn check_name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
     })
 }
 
-/// Fails on a guest if the cluster runs none of the project's services. Usually the directory name
-/// differs from that on the hosts.
+/// Fails on a guest if the cluster runs none of the project's services. The usual cause is that the
+/// project name comes from a directory that is named differently on the hosts.
 fn check_project_visible(plan: &Plan<'_>) -> Option<FailedCheck> {
     let (project, mut names) = (plan.project, plan.service_names());
     if !plan.cluster.is_guest || names.any(|name| plan.runs_elsewhere(name)) {
@@ -240,7 +240,7 @@ pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
 }
 
 fn label_error(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
-    // An unset variable makes the label empty.
+    // Treat an empty label as absent, since Compose turns an unset variable into an empty string.
     let value = plan.project.services[name].label(label);
     let value = value.filter(|value| !value.is_empty())?;
     match parse_bool(value) {
@@ -268,8 +268,8 @@ pub(crate) fn check_links(plan: &Plan<'_>) -> Result<(), Error> {
     Err(problem.into())
 }
 
-/// Fails on rootless Docker. Only a running container shows whether the agent can enter its
-/// networks, so the user may override this check.
+/// Fails on rootless Docker, whose networks the agent usually cannot enter. That cannot be known
+/// for certain until a container runs, so the user may override this check.
 pub(crate) fn check_rootless_docker(plan: &Plan<'_>) -> Option<FailedCheck> {
     let (project, cluster) = (plan.project, plan.cluster);
     let is_reached = cluster.instances.iter().any(|instance| {
@@ -280,8 +280,9 @@ pub(crate) fn check_rootless_docker(plan: &Plan<'_>) -> Option<FailedCheck> {
     if !cluster.engine.is_rootless || cluster.is_guest || is_reached {
         return None;
     }
-    // A service that only makes outgoing calls works. The Compose file may omit ports, so only an
-    // existing container without any proves that.
+    // A service that only makes outgoing calls works on rootless Docker. The Compose file may omit
+    // ports, so assume that a service is called unless its existing container exposes no port
+    // either.
     let may_be_called = |name: &str| {
         !project.ports(name).is_empty()
             || plan

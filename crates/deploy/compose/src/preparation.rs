@@ -229,8 +229,8 @@ impl PlanInputs {
             ..
         } = &mut source;
         require_same_daemon(docker, agent).await?;
-        // Defer Docker errors: invalid arguments and a missing agent have their own exit codes,
-        // even when Docker is down.
+        // Report Docker errors last. Invalid arguments and a missing agent have their own exit
+        // codes, which must be returned even when Docker is down.
         let ask_engine = async {
             let containers = engine::containers(docker, &project.name).await?;
             Ok((
@@ -315,9 +315,9 @@ impl PlanInputs {
         let (options, console) = (&invocation.options, self.console);
         if plan.stage.is_some() {
             // `sidecar up` has already checked the final placement and printed the warnings.
-            // Between two stages, services that share files may be on different hosts for a while.
-            // So keep such a failed check only if the user has overridden it, in order to record
-            // that.
+            // Between two stages, services that share files may be on different hosts for a while,
+            // so drop a failed `Separation` check. Keep it only if the user has overridden it, so
+            // that the override is recorded.
             review.failed_checks.retain(|FailedCheck { id, .. }| {
                 id.code != CheckCode::Separation
                     || options.force
@@ -426,11 +426,13 @@ impl PlanInputs {
         Ok((draft, validated))
     }
 
-    /// Whether [`PlanInputs::commit`] would change nothing for a plan of the preflight checks.
-    /// `installed` is the text of the present override file.
+    /// Whether this plan is already in effect, so that [`PlanInputs::commit`] would change nothing.
+    /// `plan` comes from the preflight checks, and `installed` is the text of the current override
+    /// file.
     pub fn is_committed(&self, mut plan: Plan<'_>, installed: &str) -> bool {
         record_mounts(&mut plan);
-        // These fields depend on the files' location, which is a scratch directory here.
+        // Ignore the fields that depend on where the Compose files are, since the preflight checks
+        // read them from a scratch directory.
         let (next, previous) = (&mut plan.placement, &plan.previous);
         next.directory.clone_from(&previous.directory);
         next.files.clone_from(&previous.files);
@@ -506,8 +508,8 @@ pub async fn require_same_daemon(docker: &DockerClient, agent: &impl Cluster) ->
     Ok(())
 }
 
-/// Prints the checks that fail for the first time. They end the command, unless `--force` overrides
-/// them.
+/// Prints the failed checks that the user has not overridden before, and returns an error unless
+/// `--force` overrides them now. Records the overridden checks in the placement.
 fn enforce_checks(
     plan: &mut Plan<'_>,
     failed_checks: Vec<FailedCheck>,

@@ -14,11 +14,13 @@ use serde::{Deserialize, Serialize};
 
 use api_types::Behaviour;
 
-/// A container that ran for longer than this before a restart had finished booting.
+/// Longest time that a container is assumed to need for starting up. An exit after a longer run is
+/// not a failed start.
 const BOOT_TIME_MAX: Duration = Duration::from_secs(40);
-/// A run counts as longer than an earlier one only if it exceeds it by a quarter plus this margin.
+/// A container has outlasted an earlier run only once its uptime exceeds that run's duration by 25%
+/// plus this margin.
 const RUN_TIME_MARGIN: Duration = Duration::from_secs(2);
-/// A service with a port that exits sooner than this is of little use to its clients.
+/// Shortest run in which a service with a port is considered to have served its clients.
 const SERVING_TIME_MIN: Duration = Duration::from_secs(5);
 /// A run is unusually short only if the earlier run was this many times longer. The margin is wide
 /// because batch durations vary.
@@ -56,8 +58,8 @@ impl Baseline {
         if !run.did_work_and_succeeded() {
             return ExitVerdict::Crash;
         }
-        // The duration is unknown only if Docker has discarded the start event, which takes a
-        // while.
+        // The duration is unknown only if Docker has discarded the start event. That takes a while,
+        // so assume a long run.
         let ran_for = run.duration.unwrap_or(BOOT_TIME_MAX);
         let barely_served = has_port && ran_for < SERVING_TIME_MIN;
         let is_usual = ran_for * SHORT_UPTIME_WARNING_RATIO >= self.run_time();

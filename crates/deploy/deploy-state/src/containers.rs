@@ -157,7 +157,7 @@ pub async fn projects_with_unused_network<'a>(
     if projects.is_empty() {
         return found;
     }
-    // A Docker socket proxy may deny these requests.
+    // Ignore errors, since a Docker socket proxy may deny these requests.
     for network in client.networks().await.unwrap_or_default() {
         if let Some(project) = projects
             .iter()

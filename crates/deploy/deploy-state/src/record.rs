@@ -50,7 +50,7 @@ pub(super) struct DesiredService {
     pub(super) progress: DeployProgress,
     pub(super) was_serving: bool,
     pub(super) baseline: Baseline,
-    /// Whether no deploy of the service has succeeded since the baseline was taken.
+    /// Whether no deploy of the service has succeeded since `baseline` was recorded.
     pub(super) is_unproven: bool,
     /// The images with which the service passed its checks. Any other image was started by plain
     /// Compose, and has no known revision.
@@ -78,8 +78,8 @@ impl DesiredService {
         self.passes_check |= containers
             .iter()
             .any(|own| own.instance == Some(Status::Alive));
-        // Never clear the flag here: a busy Docker daemon lists a container as running for seconds
-        // after it has exited.
+        // Never clear `has_finished` here: a busy Docker daemon lists a container as running for
+        // seconds after it has exited.
         self.has_finished |= !containers.is_empty()
             && containers
                 .iter()
@@ -175,7 +175,8 @@ impl DeployRecord {
             }
             DeployEvent::Finished => {
                 self.services.retain(|_, service| service.goal.replicas > 0);
-                // A service that only lost replicas has had no checks to pass.
+                // Mark the services that are still pending as passed. A service that was only
+                // scaled down gets no `Passed` event, because it has no checks to pass.
                 for service in self
                     .services
                     .values_mut()

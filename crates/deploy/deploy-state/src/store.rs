@@ -77,8 +77,9 @@ impl DeployStore {
         }
     }
 
-    /// Watches container exits from the first deploy on, and records the services that finish their
-    /// work. After a reboot, Docker could not tell a finished service from one that was stopped.
+    /// Watches container exits, starting once this host has a deploy record, and records the
+    /// services that finish their work. This must be stored, because after a reboot Docker cannot
+    /// tell a finished service from one that was stopped.
     pub async fn follow_exits(&self) {
         let Some(client) = self.docker.clone() else {
             return;
@@ -140,7 +141,7 @@ impl DeployStore {
         wanted.map(DeployRecord::project_hosts).collect()
     }
 
-    /// Compares one project, or all, with its containers.
+    /// Compares the desired state of one project, or of all projects, with their containers.
     pub async fn compare(
         &self,
         project: Option<&str>,

@@ -1,4 +1,4 @@
-//! Tests with the files and SSH sessions that released versions have recorded.
+//! Compatibility tests that use files and SSH sessions recorded by released versions.
 
 use std::{collections::HashSet, fs, process::Command};
 
@@ -107,7 +107,7 @@ fn assert_response_round_trips(request: &Request, answer: String) {
         Request::Lock | Request::FindProbe(..) | Request::AbortMove(_) => {
             assert_messages_survive::<bool>
         }
-        // The second response is empty.
+        // An offer gets two responses, and the second is `null`.
         Request::Offer(_) => assert_messages_survive::<Option<Vec<String>>>,
         Request::Check(_) => assert_messages_survive::<HostReport>,
         Request::Prepare => assert_messages_survive::<HostWork>,

@@ -136,8 +136,8 @@ impl Snapshot {
         }
     }
 
-    /// Recreates the container from this snapshot, and returns its ID. For `returned`, see
-    /// [`Engine::restore_snapshot`](super::effects::Engine::restore_snapshot).
+    /// Recreates the container from this snapshot, and returns its ID. `returned` maps the old IDs
+    /// of already restored containers to their new IDs, and gets an entry for this container.
     pub(super) async fn create_container(
         &self,
         docker: &DockerClient,
@@ -199,8 +199,8 @@ impl Snapshot {
         settings["Labels"][SNAPSHOT_LABEL] = json!("");
         let mode = settings["HostConfig"]["NetworkMode"].as_str();
         let mode = mode.unwrap_or_default().to_owned();
-        // Docker filled in these fields, but rejects them for a container that joins another's
-        // network.
+        // Clear the hostname and ports that Docker filled in by itself. It rejects them when
+        // creating a container that joins another's network namespace.
         if settings["Hostname"] == short_id || mode.starts_with("container:") {
             settings["Hostname"] = Value::Null;
         }

@@ -38,8 +38,8 @@ impl<'a> Release<'a> {
         }
     }
 
-    /// Keeps only those orphan removals that free something which a service of this stage needs.
-    /// The last stage keeps all removals.
+    /// Drops the removals of orphans (services no longer in the Compose file), except those that
+    /// free something which a service of this stage needs. The last stage keeps all removals.
     pub(super) fn restrict_orphan_steps(
         &self,
         stage: &Stage,

@@ -49,7 +49,7 @@ impl<'a> Release<'a> {
             self.services()
                 .filter(|name| self.is_job(name) && self.replicas(name) > 0),
         );
-        // `sidecar up` decides on the jobs of a stage.
+        // In a stage, `sidecar up` has already decided which jobs run, so treat all jobs as due.
         let are_due = has_changes
             || changes.stage.is_some()
             || jobs.iter().any(|job| self.must_run_job(job, changes));
@@ -91,8 +91,8 @@ impl<'a> Release<'a> {
                     || self.changed_ingress(name, changes).is_some()
                 {
                     let services = self.with_companions(name, changes);
-                    // A service without companions or a restarting dependency keeps its up-to-date
-                    // containers.
+                    // Mark the containers as outdated only if a dependency restarts the service, or
+                    // if other services must be replaced together with it.
                     if restarts || services.len() > 1 {
                         let containers =
                             services.into_iter().flat_map(|name| self.containers(name));
@@ -266,8 +266,9 @@ impl<'a> Release<'a> {
         Some(ingress)
     }
 
-    /// Returns the service's ingress if it takes over the published ports, hands them back, or is
-    /// itself outdated. The two are then rolled back together.
+    /// Returns the service's ingress if this deploy changes it: the ingress takes over the
+    /// published ports, hands them back, or is outdated. The service and its ingress are then
+    /// rolled back together.
     fn changed_ingress(&self, name: &str, changes: &Changes) -> Option<&'a str> {
         let ingress = self.ingress_of(name)?;
         let is_wanted = self.replicas(ingress) > 0;
@@ -298,8 +299,9 @@ impl<'a> Release<'a> {
         services
     }
 
-    /// Returns the orphan steps that run before and after all other steps. An orphan stops first if
-    /// a renamed service may need its port or data.
+    /// Returns the steps that remove orphans (services no longer in the Compose file): those that
+    /// run before all other steps, and those that run after them. An orphan stops first if a
+    /// renamed service may need its port or data.
     fn orphan_removals(&self, changes: &Changes) -> (Vec<Step<'a>>, Vec<Step<'a>>) {
         let (mut first, mut last) = (Vec::new(), Vec::new());
         for orphan in self.orphans().filter(|_| changes.options.remove_orphans) {

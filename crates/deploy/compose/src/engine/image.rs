@@ -15,12 +15,12 @@ use crate::{
 };
 
 /// The image of new stand-ins. It is in no registry, so Compose fails after `up --pull always` or
-/// an image prune. Compose's error quotes only the image name, so the name itself says how to fix
-/// that.
+/// an image prune. Compose's error quotes only the image name, so the name itself tells the user
+/// what to do.
 ///
 /// A new image under an existing name would make Compose recreate the stand-ins. So an upgrade
 /// keeps the image, and a binary with new behaviour needs a new name. Version 0.4.0 uses
-/// `sidecar-stand-in:1`, and 0.5.0 uses this name without the number.
+/// `sidecar-stand-in:1`, and 0.5.0 uses this name without the final number.
 pub const STAND_IN_IMAGE: &str = "sidecar-stand-in-never-pull:made-by-sidecar-compose-2";
 /// The image of forwarders. The stand-in image may contain an older binary without the forwarder
 /// command.
@@ -50,8 +50,8 @@ pub(crate) async fn ensure_image(docker: &DockerClient, name: &str) -> Result<()
     with_timeout(COMMAND_TIMEOUT, import)
         .await
         .map_err(|error| fail(describe_engine_error(&error)))?;
-    // Only root could find Docker's file systems, so sync all of them. An unrelated one may hang,
-    // so use a child process and ignore failure.
+    // Sync all file systems, because only root could find out which ones Docker uses. Syncing an
+    // unrelated one may hang, so use a child process and ignore failure.
     let _ = run(&CommandLine::new(&["sync"]), &[]).await;
     with_timeout(COMMAND_TIMEOUT, tag_draft_image(docker, &draft, name))
         .await
@@ -74,8 +74,8 @@ async fn tag_draft_image(
 
 fn build_image_archive(draft: &str) -> io::Result<Vec<u8>> {
     let mut archive = Vec::new();
-    // Make the archive unique. Docker would reuse the files of an identical one, which a power
-    // failure may have truncated.
+    // Make the archive unique. Otherwise Docker would reuse the files of an earlier identical
+    // image, which a power failure may have truncated.
     append_tar_entry(&mut archive, "draft", draft.as_bytes());
     append_tar_entry(
         &mut archive,

@@ -133,8 +133,8 @@ pub async fn stand_in_directory_host_path(
         Some(id) => inspect_containers(docker, &[Filter::Id(id)]).await?.pop(),
         None => None,
     };
-    // The agent's container is unknown to this Docker daemon. The daemon then runs inside that
-    // container too, and sees the same path.
+    // If Docker does not know the agent's container, the agent either runs directly on the host or
+    // shares its container with the daemon. Both then see the same path.
     let Some(agent) = agent else {
         return Ok(directory.path.clone());
     };

@@ -76,7 +76,8 @@ impl PlacementStore {
         self.latest.as_ref()?.body.as_ref()
     }
 
-    /// Stores the placement of a plan, and keeps what `sidecar deploy` has recorded.
+    /// Stores the placement of a plan. The release records that `sidecar deploy` stored in the same
+    /// volume are preserved.
     pub async fn save(&self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Error> {
         self.replace(&plan.project.name, self.next_body(plan, first_file))
             .await

@@ -54,8 +54,8 @@ pub async fn scan_project(
     for source in sources_to_scan(project, chosen, previous, &records) {
         match &source {
             MountSource::Path(_) => scan_bind_source(project, source, &records, &mut scan),
-            // Scanning a volume needs a temporary container, so skip volumes whose mounts do not
-            // change.
+            // Scanning a volume needs a temporary container. So if a volume stays mounted as
+            // before, just assume that it has data.
             _ if is_source_unchanged(project, &source, containers) => {
                 scan.contents.push((source, FileState::Data.into()));
             }
@@ -68,8 +68,8 @@ pub async fn scan_project(
     Ok(warnings)
 }
 
-/// Lists the mount sources that the data rule may check: first the current ones, then those in the
-/// Compose file.
+/// Lists the volumes and directories that the data-loss checks need to know about: first those in
+/// use now, then those in the Compose file.
 pub(crate) fn sources_to_scan(
     project: &Project,
     chosen: &BTreeSet<String>,
@@ -103,8 +103,8 @@ pub(crate) fn sources_to_scan(
     sources
 }
 
-/// Finds the log directories that services leave behind, as when each version is deployed from a
-/// directory of its own.
+/// Finds the directories that services stop mounting in this run, and that contain only logs. This
+/// happens, for example, when each version is deployed from its own directory.
 fn log_directories(project: &Project, records: &[MountRecord]) -> Vec<MountSource> {
     let is_left_with_logs = |record: &&MountRecord| {
         let MountSource::Path(path) = &record.source else {
@@ -122,7 +122,8 @@ fn log_directories(project: &Project, records: &[MountRecord]) -> Vec<MountSourc
         .collect()
 }
 
-/// Whether existing containers use a mount source, and all of their successors will keep it.
+/// Whether existing containers mount `source`, and all their services will still mount it after
+/// this run.
 fn is_source_unchanged(
     project: &Project,
     source: &MountSource,
@@ -136,7 +137,8 @@ fn is_source_unchanged(
         })
 }
 
-/// The containers of other projects that may use a mount source which is new to a chosen service.
+/// Returns the data mounts of other projects' containers that may use a volume or directory which a
+/// `chosen` service is about to start mounting. Each mount comes with its container's name.
 async fn mounts_of_other_projects(
     docker: &DockerClient,
     project: &Project,
@@ -202,9 +204,11 @@ async fn containers_of_similar_projects(docker: &DockerClient, project: &Project
         .collect()
 }
 
-/// Scans a bind mount's source. If a container wrote a file there that the service's next source
-/// lacks, the next source is recorded as empty, even if a checkout put other files in it. That
-/// result is added first, so it takes precedence over the next source's own scan.
+/// Scans the source of a bind mount, and adds the result to `scan`.
+///
+/// A service may be about to mount a different directory instead. If that directory lacks a file
+/// that a container wrote to `source`, it is recorded as empty, even if a checkout put other files
+/// in it. That entry is added first, so it takes precedence over the directory's own scan.
 fn scan_bind_source(
     project: &Project,
     source: MountSource,

@@ -91,8 +91,8 @@ pub(super) struct FileChange {
     pub(super) after: Option<FileContent>,
     /// The services that mount the file and have not yet passed their checks with the new content.
     pub(super) services: Vec<String>,
-    /// The directory that stays even if deleting the file empties it, since a container mounts it.
-    /// `None` keeps all directories.
+    /// After the file is deleted, its empty parent directories are removed up to, but not
+    /// including, this one, which a container mounts. `None` keeps all directories.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) kept_directory: Option<String>,
 }
@@ -252,7 +252,8 @@ impl ProjectDirectory {
         }
     }
 
-    /// Applies `event` to the files that `services` mount, or to all files if it is `None`.
+    /// Updates the files that `services` mount for a deploy phase: a rollback restores their old
+    /// contents, and the other phases write the new ones. `None` means all services.
     pub fn apply_phase(&mut self, event: DeployPhase, services: Option<&[&str]>) -> io::Result<()> {
         let is_meant =
             |name: &String| services.is_none_or(|services| services.contains(&name.as_str()));
@@ -289,8 +290,8 @@ impl ProjectDirectory {
         self.save()
     }
 
-    /// Writes or deletes files so that they have their wanted contents. `source` locates each
-    /// content.
+    /// Writes or deletes files so that they have their wanted contents. `source` returns the path
+    /// from which to copy a content.
     pub(super) fn apply_file_changes(
         &self,
         due: &[(&FileChange, Option<&FileContent>)],

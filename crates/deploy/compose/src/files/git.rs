@@ -17,8 +17,8 @@ const LFS_POINTER_SIZE_RANGE: std::ops::Range<u64> = 120..150;
 /// Fixed length of an abbreviated commit hash. Git's own abbreviation differs between clones.
 const SHORT_COMMIT_LENGTH: usize = 8;
 
-/// Git sets these for its hooks. They would make it list the files of another directory or
-/// repository.
+/// Environment variables that Git sets for its hooks. If inherited, they would make Git list the
+/// files of another directory or repository.
 const REPOSITORY_VARIABLES: [&str; 5] = [
     "GIT_COMMON_DIR",
     "GIT_DIR",
@@ -31,7 +31,7 @@ const NOGROUP_GID: u32 = 65_534;
 
 fn git_command(directory: &Path) -> Command {
     let mut git = Command::new("git");
-    // Otherwise a partial clone would fetch each unknown object from its remote.
+    // Disable lazy fetching, or a partial clone would ask its remote for each unknown object.
     git.current_dir(directory).env("GIT_NO_LAZY_FETCH", "1");
     if has_own_repository(directory) {
         for variable in REPOSITORY_VARIABLES {
@@ -48,8 +48,8 @@ fn git_command(directory: &Path) -> Command {
     git
 }
 
-/// Whether a directory belongs to a `.git` at or above it. Inside an explicit `GIT_WORK_TREE`, only
-/// submodules do.
+/// Whether `directory` or one of its ancestors contains a `.git`. The search stops below an
+/// explicit `GIT_WORK_TREE`, so inside that tree only submodules count.
 fn has_own_repository(directory: &Path) -> bool {
     let work_tree =
         env::var_os("GIT_WORK_TREE").and_then(|tree| Path::new(&tree).canonicalize().ok());
@@ -86,7 +86,7 @@ fn run_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
 /// Returns the commit of the checkout that contains a directory, with `-dirty` if tracked files
 /// have changes. Does blocking I/O.
 pub fn current_commit(directory: &Path) -> Option<String> {
-    // The parent of a bare file name is empty.
+    // `directory` may be empty if it is the parent of a bare file name, so prefix it with `.`.
     let directory = &Path::new(".").join(directory);
     let head = run_as_owner(directory, &["rev-parse", "--verify", "HEAD"])?;
     let changes = run_as_owner(
@@ -203,8 +203,8 @@ fn list_untracked(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
         .collect())
 }
 
-/// The tracked files at or below a path in a host's own clone; `None` without a repository that Git
-/// can read.
+/// Lists the tracked files at or below `path` in a clone on the host. Returns `None` if there is no
+/// repository that Git can read.
 pub fn tracked_files_at(directory: &Path, path: &str) -> Option<Vec<String>> {
     let listed = run_as_owner(directory, &["ls-files", "-z", "--", path])?;
     Some(listed.split_terminator('\0').map(str::to_owned).collect())

@@ -37,8 +37,8 @@ pub struct PastDeploy {
     pub image_variables: BTreeMap<String, String>,
     /// The images of the stateful services.
     pub stateful_images: BTreeMap<String, String>,
-    /// Whether the deploy reused an image variable from another commit, so that its values do not
-    /// belong to this commit.
+    /// Whether the deploy reused the value that an image variable got under another commit. The
+    /// recorded values then do not belong to this deploy's commit.
     pub is_mismatched: bool,
 }
 
@@ -53,7 +53,8 @@ impl History {
         )
     }
 
-    /// Stores the `new` values: in `listed` if it has the variable, and in `unlisted` otherwise.
+    /// Stores the `new` values of variables. A variable that is in `listed` is updated there, and
+    /// any other goes to `unlisted`.
     pub(super) fn store_variables(
         &mut self,
         listed: &mut Environment,

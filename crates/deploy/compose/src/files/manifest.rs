@@ -25,7 +25,8 @@ pub struct Manifest {
     pub labels: Vec<Label>,
     /// The files, sorted by path.
     pub entries: Vec<ManifestEntry>,
-    /// Env files and secrets that the sender lacks. A host keeps its own.
+    /// The env files and secrets that the project uses but the sender's checkout lacks. Each host
+    /// keeps its own copy of them.
     pub absent: Vec<String>,
     pub links: Vec<Link>,
     /// Paths that are neither sent nor deleted.

@@ -17,7 +17,7 @@ pub struct ProjectMount {
     pub is_missing: bool,
     /// Whether the mount lacks `:ro`, so that an empty directory is a usable source.
     pub may_be_empty: bool,
-    /// When a container on this host first got the mount.
+    /// When a container on this host first mounted this path.
     pub in_use_since: Option<SystemTime>,
 }
 

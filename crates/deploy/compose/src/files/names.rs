@@ -1,7 +1,8 @@
 //! Compose's rules for finding a project's files, which a laptop must apply without running
 //! Compose.
 
-/// Files that Compose reads by default: the first that exists of each list.
+/// The Compose file names that Compose tries by default. It reads the first that exists, and does
+/// the same with `DEFAULT_OVERRIDE_FILE_NAMES`.
 pub const DEFAULT_COMPOSE_FILE_NAMES: [&str; 4] = [
     "compose.yaml",
     "compose.yml",

@@ -71,7 +71,8 @@ pub fn try_sudo() -> io::Result<()> {
     run_blocking(sudo_self_command()?.arg("--version"), "").map(drop)
 }
 
-/// Whether this user cannot give a new file the owner and group of an existing one.
+/// Whether the file at `path` has an owner or group that this user cannot assign to a replacement
+/// file.
 pub(super) fn has_foreign_owner(path: &Path) -> bool {
     let is_member =
         |group: Gid| group == getegid() || getgroups().is_ok_and(|own| own.contains(&group));

@@ -42,7 +42,8 @@ impl ConfinedDirectory {
         Self { directory, managed }
     }
 
-    /// Returns the full path, or `None` if it leads through a managed link.
+    /// Returns the absolute form of a relative path, or `None` if the path goes through a symlink
+    /// that `sidecar up` uploaded.
     pub(super) fn resolve(&self, path: &str) -> io::Result<Option<PathBuf>> {
         let mut components = Path::new(path).components();
         if path.is_empty() || !components.all(|part| matches!(part, Component::Normal(_))) {
@@ -143,7 +144,8 @@ fn perform_or_sudo(operation: &FileOperation, input: &mut dyn Read) -> io::Resul
     }
 }
 
-/// Whether this user may not create or delete a file at a path.
+/// Whether the parent directory of `path` is not writable by this user, who then cannot create or
+/// delete the file.
 pub(super) fn is_parent_read_only(path: &Path) -> bool {
     path.parent().is_some_and(is_write_denied)
 }
@@ -170,8 +172,8 @@ pub(super) fn content_of(path: &Path) -> io::Result<Option<FileContent>> {
     }
 }
 
-/// Replaces a file atomically, so that a container which mounts it keeps the old version. The file
-/// keeps its owner. A new file gets its directory's owner, even under `sudo`.
+/// Replaces a file atomically, so that a running container which mounts it keeps seeing the old
+/// version. The file keeps its owner. A new file gets its directory's owner, even under `sudo`.
 fn write_atomically(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
     let draft = path.with_file_name(TEMPORARY_FILE_NAME);
     let write = || {
@@ -209,8 +211,9 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes a tree of empty directories where a file belongs. Docker creates a directory in place of
-/// a missing file, and a release may turn a directory into a file.
+/// Removes a tree of empty directories so that a file can be written in its place. Such a tree
+/// exists if Docker created a directory for a missing bind-mounted file, or if a release turns a
+/// directory into a file.
 fn remove_empty_directories(root: &Path) -> io::Result<()> {
     let mut entries = Vec::new();
     if root.is_dir() && !root.is_symlink() {

@@ -55,7 +55,7 @@ pub(super) enum FileAction {
     Displace(FileContent),
 }
 
-/// A reason to refuse the release, or to warn.
+/// A reason to reject the upload of a file, or to warn about it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Conflict {
     pub problem: Problem,
@@ -134,7 +134,8 @@ impl FileFacts<'_> {
         (FileAction::Put(wanted), self.overwrite_conflict(found))
     }
 
-    /// Protects a file that a service uses for data. A copy in Git does not make it disposable.
+    /// Returns a problem if the upload would replace or delete a file that a service uses for data.
+    /// This applies even if Git has a copy of the file.
     fn risk_to_live_data(&self) -> Option<Problem> {
         let path = self.path;
         if self.new.is_some() {
@@ -186,8 +187,8 @@ impl FileFacts<'_> {
         Some(wanted)
     }
 
-    /// Decides on a file in a writable mount. Returns `None` for configuration that merely lacks
-    /// `:ro`.
+    /// Decides what to do with a file in a writable mount. Returns `None` if the file is just
+    /// configuration whose mount lacks `:ro`, so that the normal rules apply.
     fn decide_in_writable_mount(
         &self,
         mount: WritableMount<'_>,
@@ -211,8 +212,9 @@ impl FileFacts<'_> {
                      configuration, list it under `include`, and mount it with :ro or set \
                      `{service}: {{data: false}}` under `services`"
                 ));
-            // Data always differs between machines. But if no container wrote to the file, it
-            // differs because the user edited it.
+            // In a data directory, files are expected to differ between machines, so only warn. But
+            // if no container wrote to this file, the user must have edited it, and that is an
+            // error.
             let is_edited =
                 mount.is_untouched && self.found.is_some_and(|found| found.id != new.content.id);
             let problem = if mount.data.is_some() && !is_edited {

@@ -4,9 +4,10 @@
 
 use std::path::Path;
 
-/// Suffixes of the files that hold writes.
+/// Suffixes of SQLite's journal files, which hold writes that may not be in the database file yet.
 const JOURNAL_SUFFIXES: [&str; 2] = ["-wal", "-journal"];
-/// Suffix of the index of a write-ahead log, which readers create too.
+/// Suffix of SQLite's index of the write-ahead log. Readers create this file too, so it is no
+/// evidence of a write.
 const WAL_INDEX_SUFFIX: &str = "-shm";
 
 /// How a SQLite database is in use, judging by its journal files.

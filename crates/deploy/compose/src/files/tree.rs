@@ -33,7 +33,8 @@ pub fn is_placeholder(path: &Path) -> bool {
         .any(|name| path.ends_with(name))
 }
 
-/// Whether an entry can be data of a service. Every scan for data skips the others.
+/// Whether a file or directory could be a service's data, judging by its name. Every scan for data
+/// skips the entries for which this is false.
 pub fn may_be_data(path: &Path) -> bool {
     !is_placeholder(path) && !NON_DATA_FILE_NAMES.iter().any(|name| path.ends_with(name))
 }
@@ -101,7 +102,7 @@ pub fn relative_path(root: &Path, path: &Path) -> Option<String> {
     Some(path.strip_prefix(root).ok()?.to_str()?.to_owned())
 }
 
-/// Whether a path is at or below one of some others.
+/// Whether `path` is at or below one of the `outer` paths.
 pub fn is_within(path: &str, outer: &[String]) -> bool {
     outer.iter().any(|outer| Path::new(path).starts_with(outer))
 }

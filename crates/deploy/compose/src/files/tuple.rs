@@ -1,8 +1,8 @@
 //! A macro for structs that are serialised as JSON arrays, because released versions use that form
 //! in files and messages.
 
-/// Defines a struct of strings whose JSON is an array of its fields. Serde reads that form by
-/// itself.
+/// Defines a struct of strings that is serialised as a JSON array of its fields. The derived
+/// `Deserialize` already accepts arrays.
 #[macro_export]
 macro_rules! tuple_struct {
     ($(#[$doc:meta])* pub struct $name:ident { $($(#[$field_doc:meta])* pub $field:ident: String,)+ }) => {

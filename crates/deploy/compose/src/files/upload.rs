@@ -35,7 +35,8 @@ pub struct Upload {
     pub scratch: ScratchDirectory,
     /// The commit of the checkout.
     pub commit: Option<String>,
-    /// The project directory. `received` is the copy of the release in the scratch directory.
+    /// The project directory, where the files are installed. The next field, `received`, is the
+    /// scratch directory in which they arrive.
     installed: ConfinedDirectory,
     received: ConfinedDirectory,
     manifest: Manifest,
@@ -85,7 +86,8 @@ impl Upload {
         for path in paths {
             let file = installed.resolve(&path)?;
             let earlier = old.entry(&path);
-            // The host may have the only copy of a secret.
+            // Keep excluded files, and env files and secrets that Git does not track: the host may
+            // have the only copy.
             let stays = manifest.excludes(&path)
                 || manifest.absent.contains(&path)
                 || earlier.is_some_and(|entry| entry.sender.is_some());
@@ -141,7 +143,7 @@ impl Upload {
         lacking.map(|(entry, _)| entry).collect()
     }
 
-    /// The path under which the sender knows a file.
+    /// Returns the path of a file in the sender's checkout, before symlinks were resolved.
     pub fn offered_path<'a>(&'a self, entry: &'a ManifestEntry) -> &'a str {
         let mut linked = self.linked.iter();
         let linked = linked.find(|linked| linked.real_path.as_ref() == Some(&entry.path));
@@ -464,7 +466,8 @@ impl Upload {
             .map(|change| change.path.clone())
     }
 
-    /// Whether the checkout decides what the host has at a path.
+    /// Whether uploads control the file at `path`, as opposed to it being one of the host's own
+    /// files.
     pub fn is_managed_by_checkout(&self, path: &str) -> bool {
         let is_hosts_own = self.manifest.excludes(path)
             || self.manifest.absent.iter().any(|absent| absent == path);
@@ -484,8 +487,8 @@ impl Upload {
         self.first_unknown_file(mount, may_be_data, |file| self.is_project_file(file))
     }
 
-    /// Finds the first file at or below `path` that `is_known` rejects. An unreadable directory is
-    /// assumed to be a database's, and is returned too.
+    /// Finds the first file at or below `path` that `is_known` rejects. If a directory is
+    /// unreadable, it is assumed to hold a database's files, and `path` itself is returned.
     fn first_unknown_file(
         &self,
         path: &str,
@@ -638,8 +641,9 @@ fn align_type_changes(changes: &mut [(FileChange, bool)]) {
     }
 }
 
-/// Lists the symlinks in the host's own Git checkout where the release has directories. They come
-/// from an earlier commit, not from the host's owner.
+/// Lists the paths at which the release has a directory, but the host's own Git checkout has a
+/// tracked symlink. Such a link is left over from an earlier commit rather than made by the host's
+/// owner.
 fn outdated_links(root: &Path, manifest: &Manifest) -> Vec<String> {
     let directories: BTreeSet<_> = manifest
         .entries
@@ -653,8 +657,8 @@ fn outdated_links(root: &Path, manifest: &Manifest) -> Vec<String> {
     links.map(str::to_owned).collect()
 }
 
-/// Whether a parent directory was replaced by a link since the last deploy. `up` never sent a file
-/// to the link's target, so it deletes none there.
+/// Whether a parent directory of `path` was replaced by a symlink since the last deploy. `sidecar
+/// up` never uploaded a file to the link's target, so it must not delete any there.
 fn has_relinked_parent(root: &Path, path: &str, last_deploy: Option<SystemTime>) -> bool {
     let mut parents =
         parent_directories(path).filter_map(|parent| root.join(parent).symlink_metadata().ok());
@@ -684,8 +688,8 @@ fn read_host_content(
     new: Option<&ManifestEntry>,
     record: &UploadRecord,
 ) -> Option<FileContent> {
-    // Without Git, the checkout may contain a whole database, so avoid a `sudo` call for each such
-    // file.
+    // Without Git, the upload may include all the files of a database. Read such undeclared files
+    // without `sudo`, which would cost one process per file.
     let may_be_data =
         new.is_some_and(|new| !new.is_declared && record.manifest.entry(&new.path).is_none());
     let read = if may_be_data {

@@ -100,8 +100,8 @@ impl StandInAddresses {
     }
 }
 
-/// The stand-ins in a network, without those that have the fixed address of the service that they
-/// replace.
+/// Returns the stand-ins in a network that need an address. A stand-in that inherits the fixed
+/// address of the service it replaces is left out.
 fn stand_ins_in(plan: &Plan<'_>, network: &str, subnet: IpNet) -> Vec<String> {
     let mut names = Vec::new();
     for (name, service) in &plan.project.services {

@@ -1,5 +1,5 @@
-//! Adds the builds that local services need from services on other hosts, whose stand-ins have no
-//! `build`. Does no I/O.
+//! Lets a local service be built when it needs the `build` section of a service on another host,
+//! which that service's stand-in lacks. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -73,7 +73,8 @@ fn remote_build<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a WithRawJson<Build
     builder.build.as_ref()
 }
 
-/// Adds to `settings` the contexts of `build` that must point to [`build_only_services`].
+/// Redirects each additional context of `build` that refers to a remote service to one of the
+/// [`build_only_services`], and adds the result to `settings`.
 fn with_builder_contexts(plan: &Plan<'_>, build: &Build, mut settings: Value) -> Value {
     for (context, name) in remote_contexts(plan, build) {
         settings[ADDITIONAL_CONTEXTS_KEY][context] =
@@ -82,7 +83,8 @@ fn with_builder_contexts(plan: &Plan<'_>, build: &Build, mut settings: Value) ->
     settings
 }
 
-/// The contexts that name a service of another host, each with that service.
+/// Returns the additional build contexts of the form `service:NAME` whose service does not run on
+/// this host, as (context, service).
 fn remote_contexts<'a>(plan: &Plan<'_>, build: &'a Build) -> Vec<(&'a str, &'a str)> {
     let contexts = build.additional_contexts.iter();
     contexts

@@ -50,7 +50,7 @@ pub(crate) fn add_lock(
     }
 
     job.set_label(JOB_LABEL, &dependencies.join(","));
-    // Without `restart`, `docker compose restart` would not wait.
+    // `"restart": true` makes `docker compose restart` wait for the lock too.
     let completed = json!({ "condition": "service_completed_successfully", "restart": true });
     job.depends_on.insert(plan.lock_name(name), completed);
     container

@@ -164,9 +164,9 @@ fn local_entry<'a>(plan: &Plan<'a>, name: &'a str) -> OverrideEntry {
             settings.start_after(callee);
         }
     }
-    // Compose restarts a container whenever a service in its `links` restarts. As on a single host,
-    // only a new version of that service should cause a restart. A move need not, because calls go
-    // through a stand-in that keeps running.
+    // Compose restarts a container whenever a service in its `links` restarts. Only a new version
+    // of the linked service should cause that, as on a single host. So turn the restart off if the
+    // service merely moves: calls go through a stand-in that keeps running.
     for (callee, _) in service.links.iter().map(|link| split_link(link)) {
         if let Some(dependency) = service.depends_on.get(callee)
             && plan.adjacent_stand_ins.contains(callee)
@@ -240,7 +240,7 @@ fn base_stand_in_entry(plan: &Plan<'_>, name: &str, directory: &str) -> Override
     settings
 }
 
-/// Sets the image and grace period of the traffic-serving stand-in `name`.
+/// Sets the image and the stop grace period of the stand-in `name`.
 fn set_image_and_grace_period(settings: &mut OverrideEntry, plan: &Plan<'_>, name: &str) {
     settings.image = Some(image_of(plan, name).to_owned());
     let period = grace_period_of(plan, name);
@@ -275,7 +275,8 @@ fn replacing_stand_in_entry(
             .or_insert_with(|| value.clone());
     }
     settings.environment = service.nginx_proxy_variables();
-    // Only one container can have a given name, but several can share an alias.
+    // If several services use this `container_name`, give it to the stand-in as a network alias
+    // instead. Only one container can have a given name, but several can share an alias.
     let shared_name = project
         .name_conflicts(name)
         .next()
@@ -287,7 +288,8 @@ fn replacing_stand_in_entry(
     let ports = project.ports(name).into_iter().map(format_port);
     settings.expose = ports.chain(placement.image_ports.iter().cloned()).collect();
     for (network, attachment) in &service.networks {
-        // In any other network, a fixed address may be in use by the service itself.
+        // Copy the service's network settings only in a network that is private to this host. In
+        // any other network, the service itself may be using its fixed address.
         if project.is_own_network(network) {
             settings
                 .networks
@@ -309,7 +311,8 @@ fn replacing_stand_in_entry(
         settings.profiles.clone_from(&service.profiles);
     }
     if placement.has_check {
-        // An older stand-in binary reports a failure only once.
+        // An older stand-in binary reports a failure only once, so that one failed check must mark
+        // the container as unhealthy.
         let retries = if has_older_image(plan, name) {
             1
         } else {
@@ -336,8 +339,8 @@ fn adjacent_stand_in_entry(
     let lasting = plan.retained_container(&plan.adjacent_stand_in_name(name));
     match lasting.filter(|container| !container.entrypoint.is_empty()) {
         // Keep the existing container's arguments, so that it is not recreated. They need no
-        // update: the stand-in opens more ports when the proxy asks, and a new service with the
-        // same hostname names this one in its own `partner` argument.
+        // update. The stand-in opens more ports when the proxy asks. If a new service shares the
+        // hostname, its own stand-in lists this service in a `partner` argument.
         Some(kept) => {
             args.truncate(ARGS_BEFORE_PORTS);
             args.extend(kept.entrypoint.iter().skip(ARGS_BEFORE_PORTS).cloned());
@@ -399,8 +402,9 @@ fn skipped_job_entry(mut settings: OverrideEntry, plan: &Plan<'_>, job: &str) ->
     settings
 }
 
-/// Settings for a container that makes `docker compose run` fail at once and name the right host.
-/// The stand-in binary does that for an argument that is not a port, even in version 0.4.0.
+/// Settings for a container that makes `docker compose run` fail at once, with a message that names
+/// the right host. The stand-in binary fails in that way if it gets an argument that is not a port,
+/// even in version 0.4.0.
 fn wrong_host_entry(mut settings: OverrideEntry, plan: &Plan<'_>, name: &str) -> OverrideEntry {
     let hint = plan.host_hint(name).replace('$', "$$");
     settings.entrypoint = [image::BINARY_PATH, STAND_IN_COMMAND, &hint, "run"]

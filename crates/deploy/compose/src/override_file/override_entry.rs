@@ -63,7 +63,8 @@ impl OverrideEntry {
         self.network_settings_mut(network)[key] = json!(address);
     }
 
-    /// The settings for a network, which may be a copy of the user's.
+    /// Returns the entry's settings for a network, adding the network if needed. Existing settings
+    /// may have been copied from the user's Compose file.
     fn network_settings_mut(&mut self, network: &str) -> &mut Value {
         self.networks.entry(network).or_insert(Value::Null)
     }

@@ -48,7 +48,8 @@ pub fn plan_recreations(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) 
     plan.hashes.clone_from(hashes);
     let services = &plan.project.services;
     for name in plan.containers.iter().map(|container| &container.service) {
-        // `up` puts the ID of the joined container into the settings, so the hashes always differ.
+        // If a service joins another container's namespaces or volumes, `up` puts that container's
+        // ID into the settings. The hashes then always differ, so do not compare them.
         let is_joined = plan.runs_here(name) && services[name].joined_services().next().is_some();
         let is_same = |container: &LocalContainer| {
             is_joined || hashes.get(name).is_none_or(|hash| *hash == container.hash)
@@ -124,8 +125,8 @@ pub(crate) fn is_recreated_by_plan(plan: &Plan<'_>, name: &str) -> bool {
     plan.is_moving(name) || plan.recreated.get(name).is_some_and(Option::is_some)
 }
 
-/// A service, and the local ones that Compose recreates with it since they join its namespaces or
-/// volumes.
+/// Returns a service, plus the local services that join its namespaces or volumes. Compose
+/// recreates them all together.
 fn with_joining_services<'a>(plan: &Plan<'a>, name: &'a str) -> impl Iterator<Item = &'a str> {
     let local = plan.local.iter().copied();
     let joiners = local.filter(move |local| plan.project.joins_namespaces_of(local, name));
@@ -188,7 +189,8 @@ fn detour_drawback(
     if service.depends_on.contains_key(callee) || service.mentions_host(host) {
         return Some((RecreateScope::All, drawback));
     }
-    // A database calls few services, so mention this only once for a stateful caller.
+    // For a caller with data, report this only in the run in which the callee gets the label. Such
+    // a caller is usually a database, which calls few services.
     let is_news = plan.persistence(caller) == Persistence::Stateless || !plan.was_direct(callee);
     is_news.then_some((RecreateScope::WithoutData, drawback))
 }
@@ -202,7 +204,8 @@ fn wrong_link_scope(
 ) -> Option<RecreateScope> {
     let (project, service) = (plan.project, &plan.project.services[caller]);
     let Some(meaning) = meaning else {
-        // A link without a target still hides the containers of other projects.
+        // No service of the project has this hostname any more. The stale link still hides any
+        // container of another project that has it.
         return match (
             project.has_external_network(service),
             service.mentions_host(host),

@@ -47,8 +47,8 @@ pub(crate) fn image_of<'a>(plan: &Plan<'a>, name: &str) -> &'a str {
     kept.unwrap_or(image::STAND_IN_IMAGE)
 }
 
-/// Whether any stand-in keeps an older image. If so, the current image may be unused and could be
-/// pruned.
+/// Whether any stand-in keeps an image of an older version. If so, no container may be using the
+/// current stand-in image, and an image prune could delete it.
 pub fn keeps_older_image(plan: &Plan<'_>) -> bool {
     let mut containers = plan.containers.iter();
     containers.any(|one| one.is_stand_in && has_older_image(plan, &one.service))

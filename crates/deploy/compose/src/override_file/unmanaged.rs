@@ -56,8 +56,9 @@ pub fn unplaced_profile_services_warning(plan: &Plan<'_>) -> Option<Problem> {
     })
 }
 
-/// Whether Compose started a container contrary to the last placement, while another host runs its
-/// service with the data. The stand-in replaces it again without `--force`.
+/// Whether plain Compose started a container here against the last placement, while another host
+/// runs the service and has its data. A stand-in replaces such a container without needing
+/// `--force`.
 pub fn is_stray_container(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     let (name, previous) = (&container.service, &plan.previous);
     let has_home = || {
@@ -112,8 +113,9 @@ pub fn is_override_read(seen: &Project, meant: &Project) -> bool {
     })
 }
 
-/// Returns the stateful services that `up` would start in `seen`, either unknown to the cluster or
-/// alongside another host's instance.
+/// Returns the stateful services that plain `docker compose up` would start although they should
+/// not run here: the cluster would not know them, or they would run alongside another host's
+/// instance. `seen` is the project as that command sees it.
 pub fn unplanned_stateful_services<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
     let is_unplanned = |name: &str, service: &ComposeService| {
         let planned = plan.project.services.get(name);
@@ -157,14 +159,15 @@ pub fn is_override_passed(
         let mut read = newest.files.iter();
         read.any(|read| read.file_name() == path.file_name())
     };
-    // Compose may have found a default name by itself, before the user added a file.
+    // Compose reads an override file with a default name by itself. So such a file only counts as
+    // passed if the container was also created with all of the user's current files.
     was_read(target)
         && (!ComposeFiles::is_default_name(target)
             || files.user_files.iter().all(|path| was_read(path)))
 }
 
-/// Warns about services that no host runs, if a differently named project with the same services
-/// does run them.
+/// Warns if no host runs some services, but a project with another name and the same services is
+/// running. It may be this project under a different name.
 pub fn similar_project_warnings(plan: &Plan<'_>) -> Vec<Problem> {
     let project = plan.project;
     if project.has_explicit_name {

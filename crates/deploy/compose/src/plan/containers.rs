@@ -1,4 +1,5 @@
-//! Looks up a plan's existing containers, and the inferred settings that they keep.
+//! Looks up the existing containers of a plan's services, and decides which inferred settings those
+//! containers keep.
 
 use docker::RestartPolicy;
 use net::linux::stand_in::format_port;
@@ -16,7 +17,8 @@ impl<'a> Plan<'a> {
         all.filter(move |container| container.service == name)
     }
 
-    /// The newest container of a service in the override file, which may be a stand-in.
+    /// Returns the newest container of an entry in the override file. The container may be a
+    /// stand-in.
     pub fn newest_container(&self, name: &str) -> Option<&'a LocalContainer> {
         let own = self.containers_of(name);
         own.max_by_key(|container| &container.created)
@@ -27,7 +29,8 @@ impl<'a> Plan<'a> {
         self.newest_container(name).filter(|own| !own.is_stand_in)
     }
 
-    /// The container of a service that was removed by `sidecar down` or after it.
+    /// Returns a service's container that no longer exists, from the facts that `sidecar down`
+    /// saved about it.
     pub(crate) fn removed_container(&self, name: &str) -> Option<&LocalContainer> {
         self.removed_containers
             .iter()
@@ -56,8 +59,8 @@ impl<'a> Plan<'a> {
                     .saved_containers
                     .iter()
                     .any(|saved| saved.id == container.id);
-                // Without a record of `sidecar down`, a running container's policy may come from
-                // `docker update`.
+                // Resume a running container only if `sidecar down` recorded it. Otherwise the user
+                // may have changed its policy with `docker update`.
                 let is_resumed = if container.is_running {
                     was_taken_down
                 } else {
@@ -73,14 +76,16 @@ impl<'a> Plan<'a> {
         resumed
     }
 
-    /// The newest container of a service, if it keeps its role and its settings.
+    /// Returns a service's newest container if the plan keeps it: sidecar created it, and it is
+    /// neither recreated nor swapped with a stand-in.
     pub(crate) fn retained_container(&self, name: &str) -> Option<&'a LocalContainer> {
         self.newest_container(name).filter(|container| {
             !container.is_unmanaged() && !self.is_moving(name) && !self.recreated.contains_key(name)
         })
     }
 
-    /// Whether a stand-in takes the place of the service's container, or the reverse.
+    /// Whether a service moves to or from this host, so that its container replaces a stand-in or
+    /// is replaced by one.
     pub(crate) fn is_moving(&self, name: &str) -> bool {
         self.newest_container(name)
             .is_some_and(|container| container.is_stand_in == self.runs_here(name))
@@ -109,7 +114,8 @@ impl<'a> Plan<'a> {
                     is_worker: self.project.is_worker(name),
                 },
             };
-            // The worker label would hide a health check that the user has added.
+            // A worker gets a label that makes the agent always consider it healthy. So stop
+            // treating a service as a worker once the user has added a health check.
             let is_worker = guesses.is_worker && !self.project.services[name].has_health_check();
             self.placement.guesses.insert(
                 name.to_owned(),

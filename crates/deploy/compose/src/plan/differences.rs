@@ -43,8 +43,9 @@ pub fn multi_host_notes(plan: &Plan<'_>) -> Vec<String> {
     notes
 }
 
-/// Warns if an application trusts its reverse proxy by hostname. It compares that name's address
-/// with each client's, which fails behind a stand-in.
+/// Warns if an application is configured to trust its reverse proxy by hostname. The application
+/// compares the address of that hostname with each client's address, and they do not match behind a
+/// stand-in.
 pub fn trusted_proxy_note(plan: &Plan<'_>, name: &str) -> Option<String> {
     let project = plan.project;
     for (variable, value) in &project.services[name].environment {
@@ -102,8 +103,9 @@ fn allow_list_note(plan: &Plan<'_>) -> Option<String> {
     })
 }
 
-/// Warns about clustered services, whose members may exchange the addresses that they are called
-/// from. Locally built images are the user's own code, and are skipped.
+/// Warns about services that form their own cluster, such as database replicas. Their members may
+/// tell each other the source addresses of connections, which stand-ins change. Locally built
+/// images are the user's own code, and are skipped.
 fn clustering_note(plan: &Plan<'_>) -> Option<String> {
     let project = plan.project;
     let mut members = BTreeSet::new();
@@ -140,8 +142,8 @@ fn clustering_note(plan: &Plan<'_>) -> Option<String> {
         })
 }
 
-/// Whether a service refers to `host` in a clustering setting. A worker also refers to the server
-/// whose image it shares, but not in such a setting.
+/// Whether a service names `host` in a clustering setting. Other mentions do not count, because a
+/// worker often refers to the server whose image it shares without being its peer.
 fn names_as_peer(service: &ComposeService, host: &str) -> bool {
     let variables = service
         .environment

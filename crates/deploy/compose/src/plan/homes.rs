@@ -17,7 +17,8 @@ impl<'a> Plan<'a> {
                 && !instance.is_gone()
                 && instance.project.as_ref().is_some_and(|part| !part.data)
         };
-        // The image may declare a volume, which only the service's instances reveal.
+        // The image may declare a volume that the Compose file does not show. Assume so, unless the
+        // instance on the service's home reports that it has no data.
         let may_have_volume = !self.cluster.instances.iter().any(is_without_data);
         (service.persistence(may_have_volume) == Persistence::Stateful).then_some(home)
     }
@@ -89,7 +90,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Whether the host of an inventory has data of a service, or is meant to run it.
+    /// Whether another host's inventory shows that the host has data of this service, or is meant
+    /// to run the service.
     pub(crate) fn is_in_inventory(&self, name: &str, inventory: &Inventory) -> bool {
         inventory.chosen.iter().any(|chosen| chosen == name)
             || self.find_in_inventory(name, inventory).is_some()

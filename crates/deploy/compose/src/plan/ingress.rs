@@ -34,8 +34,9 @@ impl Plan<'_> {
         label.and_then(parse_bool) == Some(true)
     }
 
-    /// Whether a service publishes ports on a cluster host. Otherwise `SidecarIngress` is ignored,
-    /// since laptops use the same file, and services may share a YAML anchor.
+    /// Whether a service runs here and publishes ports, and this host is not a guest. In any other
+    /// case `SidecarIngress` is ignored rather than rejected, because laptops use the same Compose
+    /// file, and a shared YAML anchor may put the label on services without ports.
     pub(crate) fn publishes_for_cluster(&self, name: &str) -> bool {
         let service = self.project.services.get(name);
         !self.cluster.is_guest

@@ -1,13 +1,13 @@
 //! The container links that make service names resolve to their stand-ins. Does no I/O.
 //!
-//! Compose gives a local container its service's name, and only a link takes precedence over that.
-//! A link points to a *target*: a network alias of stand-ins, shown here without the project
-//! suffix.
+//! Docker's DNS resolves a service's name to its local container, and only a link can override
+//! that. A link points to a *target*, which is a network alias of one or more stand-ins. The table
+//! omits the project suffix of the aliases.
 //!
 //! | target | alias of | used for |
 //! |---|---|---|
 //! | `NAME.by-name` | the stand-ins of all services with this name in a network | all names, so a name can pass to another service |
-//! | `SERVICE` | the stand-in of one service | the user's `links`, and stand-ins of 0.4.0, which have no other |
+//! | `SERVICE` | the stand-in of one service | the user's `links`, and stand-ins from version 0.4.0, which have no other alias |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use crate::{
 /// What a hostname resolves to for one caller.
 #[derive(Debug, Default)]
 pub(crate) struct NameResolution<'a> {
-    /// The services that have the name.
+    /// The services that are reachable under the hostname.
     pub(crate) services: BTreeSet<&'a str>,
     /// The link target for a new container, or `None` if Docker's DNS resolves the name.
     pub(crate) target: Option<String>,
@@ -83,7 +83,7 @@ pub(crate) fn external_links<'a>(plan: &Plan<'a>, caller: &'a str) -> Vec<String
         .collect()
 }
 
-/// The aliases in one network by which links find a service.
+/// Returns the aliases that the links to a service point to, in one network.
 pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<String> {
     let mut aliases = vec![target_alias(name)];
     if has_by_name_aliases(plan, name) {
@@ -108,7 +108,8 @@ pub(crate) fn links_to_replacing_stand_in(plan: &Plan<'_>, name: &str) -> bool {
         && (plan.cluster.is_guest || (has_target && !plan.previous.doubled.contains(name)))
 }
 
-/// Returns the name of the stand-in, in the override file, that links to this service point to.
+/// Returns the stand-in through which linked callers reach a service, by its name in the override
+/// file.
 pub(crate) fn called_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
     match plan.adjacent_stand_ins.contains(name) {
         true => Some(plan.adjacent_stand_in_name(name)),

@@ -1,10 +1,12 @@
 //! Decides the role of each of a project's services on this host. Does no I/O.
 //!
 //! Containers call a service through a stand-in container, so that they reach its instances on all
-//! hosts. Each service with a caller on this host is *doubled*: it gets an extra stand-in with its
-//! own name. That stand-in keeps running when the service moves, so its IP address never changes.
-//! If the service runs on another host, a second stand-in takes the service's own place. That one
-//! serves `depends_on`, reverse proxies, and containers without links.
+//! hosts. There are two kinds of stand-in:
+//! - An *adjacent* stand-in is an extra container with a name of its own. Each service with a
+//!   caller on this host gets one. It keeps running when the service moves, so its IP address never
+//!   changes.
+//! - A *replacing* stand-in takes the place of a service that runs on another host. It serves
+//!   `depends_on`, reverse proxies, and containers without links.
 //!
 //! A service with the label `SidecarDirect` is the [exception](direct): on its own host it is
 //! called without a stand-in.
@@ -36,8 +38,8 @@ use crate::{
     rules::{FixWording, order::reachable_from},
 };
 
-/// Maximum length of all names in [`Placement::announced`]. Every record of the project carries
-/// them.
+/// Maximum total length of the names in [`Placement::announced`]. The list is kept short because
+/// every catalog record of the project includes it.
 const ANNOUNCED_NAMES_BYTES_MAX: usize = 256;
 
 /// The cluster, as this host's agent knows it.
@@ -79,8 +81,8 @@ pub struct Plan<'a> {
     pub project: &'a Project,
     pub cluster: &'a ClusterFacts,
     pub containers: &'a [LocalContainer],
-    /// The containers that were removed by `sidecar down` or after it. They have only the saved
-    /// fields.
+    /// The containers that `sidecar down` removed, or that were removed later. Only the fields that
+    /// `sidecar down` saved are filled in.
     removed_containers: Vec<LocalContainer>,
     /// The mount sources that held data on this host before the plan.
     pub records: Vec<MountRecord>,
@@ -89,19 +91,21 @@ pub struct Plan<'a> {
     /// Services that a later stage moves here with their data. Until then, this host only starts
     /// stand-ins for the services that they call.
     arriving: BTreeSet<&'a str>,
-    /// *Tools*: profile services that are left unchanged, for `docker compose run`.
+    /// *Tools*: services in a Compose profile that are meant for `docker compose run`, such as a
+    /// backup command. They are not replaced by stand-ins.
     pub tools: BTreeSet<&'a str>,
     /// Tools that must run on another service's host, each mapped to that service.
     pub remote_tools: BTreeMap<&'a str, &'a str>,
-    /// Services that get a container for an extra stand-in beside them, through which local callers
-    /// connect.
+    /// Services that get an extra stand-in container, through which the callers on this host
+    /// connect to them.
     pub(crate) adjacent_stand_ins: BTreeSet<&'a str>,
     /// Services whose containers `up` recreates, each with the reason if sidecar is the cause.
     pub recreated: BTreeMap<&'a str, Option<Drawback>>,
-    /// Compose's config hash of each service, computed with the settings that its container may
-    /// keep.
+    /// Compose's config hash of each service, computed on the assumption that every existing
+    /// container keeps its links and inferred settings.
     pub(crate) hashes: BTreeMap<String, String>,
-    /// Drawbacks of the containers that are not recreated.
+    /// The problems that remain because a service's container keeps its outdated settings, each
+    /// with the service's name.
     pub drawbacks: Vec<(&'a str, Drawback)>,
     pub placement: Placement,
     /// The previous placement; empty on the first run.
@@ -121,7 +125,7 @@ pub enum Drawback {
     NewAddress(String),
     /// The container calls this service directly instead of through its stand-in.
     NoLink(String),
-    /// The container calls this service through a stand-in, although it has the label
+    /// The container calls this service through a stand-in, although the service has the label
     /// `SidecarDirect`.
     Detour(String),
     /// Another service refers to this port of the container, but the cluster does not know the
@@ -227,8 +231,8 @@ impl<'a> Plan<'a> {
         for name in self.project.service_names() {
             let has_container =
                 self.local.contains(name) || self.placement.stand_ins.contains_key(name);
-            // A stateful container may keep its link to a direct service, and a rollback may
-            // restore an old container.
+            // A `SidecarDirect` service keeps an existing stand-in, because links may still point
+            // to it: a stateful caller may keep its link, and a rollback may restore an old caller.
             let may_be_linked = !self.is_direct(name)
                 || self
                     .newest_container(&self.adjacent_stand_in_name(name))
@@ -292,12 +296,14 @@ impl<'a> Plan<'a> {
         self.helper_service_name(name, "ingress")
     }
 
-    /// Whether a service is a job that runs here, and takes its lock first.
+    /// Whether a service is a job that runs on this host and must acquire its cluster-wide lock
+    /// first.
     pub fn is_locked_job(&self, name: &str) -> bool {
         self.cluster.has_locks && self.runs_here(name) && self.project.is_job(name)
     }
 
-    /// Name of the service that waits for the lock of a job.
+    /// Returns the name of a job's lock container in the override file. That container waits until
+    /// this host holds the job's lock.
     pub fn lock_name(&self, job: &str) -> String {
         self.helper_service_name(job, "lock")
     }
@@ -306,7 +312,8 @@ impl<'a> Plan<'a> {
         self.previous.project.is_empty()
     }
 
-    /// Name of a service that the override file adds for another.
+    /// Returns the name of a helper that the override file adds for the service `name`, such as
+    /// `web-ingress`. It never collides with one of the user's services.
     pub(crate) fn helper_service_name(&self, name: &str, suffix: &str) -> String {
         let mut added = format!("{name}-{suffix}");
         while self.project.services.contains_key(&added) {
@@ -333,7 +340,8 @@ impl<'a> Plan<'a> {
         is_placed(name) || reachable_from(name, dependants).into_iter().any(starts)
     }
 
-    /// The services of the project that no host runs, as after a commit that has added one.
+    /// Returns the project's services that no host runs, for example one that was just added to the
+    /// Compose file.
     pub fn unplaced_services(&self) -> Vec<&'a str> {
         let names = self.project.services.keys();
         let is_unplaced = |name: &&'a str| {
@@ -388,8 +396,8 @@ impl<'a> Plan<'a> {
         let is_awaited = self
             .callers()
             .any(|caller| project.services[caller].depends_on.contains_key(name));
-        // A host that runs no service gets stand-ins for all services. But it gets no new ones if
-        // its first service is about to move here.
+        // A host that runs no service gets stand-ins for all services. The exception is a host
+        // whose first service is about to move here: it only keeps the stand-ins that it has.
         let serves_all = self.local.is_empty()
             && (self.arriving.is_empty() || self.previous.stand_ins.contains_key(name));
         let has_foreign_callers =
@@ -419,7 +427,8 @@ impl<'a> Plan<'a> {
         Some(stand_in)
     }
 
-    /// Returns the helper that words suggested fixes for the command that the user ran.
+    /// Returns how suggested fixes should be worded, which depends on the command that the user
+    /// ran.
     pub fn fix_wording(&self) -> FixWording {
         FixWording::for_stage(self.stage.as_ref())
     }

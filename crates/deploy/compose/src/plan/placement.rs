@@ -13,7 +13,8 @@ use crate::{
     rules::CheckId,
 };
 
-/// Prefix of the line that holds the placement. Later formats must still read this one.
+/// Prefix of the comment line in the override file that holds the placement. Future versions must
+/// still be able to read this format.
 const PLACEMENT_LINE_PREFIX: &str = "# sidecar-compose-1: ";
 
 /// The decisions of one run. The next run keeps as many as it can, since Compose recreates each
@@ -34,45 +35,47 @@ pub struct Placement {
     /// The names of the Compose files and env files.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<String>,
-    /// Services that the user has named.
+    /// The services that the user selected to run on this host.
     pub services: BTreeSet<String>,
     /// Service names that are announced to the cluster, so that other hosts can tell this project
     /// from another with the same name.
     pub announced: BTreeSet<String>,
-    /// Services with a stand-in beside them: those that have a caller here, or had one.
+    /// The services that have an extra stand-in for their callers on this host, or had one before.
     pub doubled: BTreeSet<String>,
-    /// Services that run here with the label `SidecarDirect`, or did so. Their callers may lack
-    /// links.
+    /// The services that run here with the label `SidecarDirect`, now or in an earlier run. Their
+    /// callers may have been created without a link to a stand-in.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) direct: BTreeSet<String>,
-    /// Services that a stand-in replaces.
+    /// The services that are replaced by a stand-in on this host, each with that stand-in's
+    /// settings.
     pub stand_ins: BTreeMap<String, StandInPlacement>,
-    /// Inferred settings of the local services and tools. They are stored because a container does
-    /// not distinguish them from its image's settings.
+    /// The inferred settings of the local services and tools. They are stored because inspecting a
+    /// container cannot tell them apart from the settings of its image.
     pub(crate) guesses: BTreeMap<String, InferredSettings>,
-    /// Services with data that the user wants here although another host runs them.
+    /// The stateful services that the user chose to run here as a second copy, although another
+    /// host runs them too.
     pub copies: BTreeSet<String>,
     /// Profiles that the user has given with `--profile`. Version 0.4.0 lacks the key.
     pub profiles: Option<BTreeSet<String>>,
-    /// Services in active profiles that version 0.4.0 ran here without being named. They keep
-    /// running until they are named once.
+    /// Services in active profiles that version 0.4.0 ran on this host although the user had not
+    /// selected them. They keep that treatment until the user selects them explicitly.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_tools: BTreeSet<String>,
     /// Services that the user has given the proxy mode `http`.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub http: BTreeSet<String>,
-    /// Whether the last containers showed that the user passes the override file in each Compose
-    /// command.
+    /// Whether the user passes the override file explicitly to each Compose command, judging by the
+    /// most recent containers.
     pub is_passed: bool,
     /// Whether the current containers got the override file through `COMPOSE_FILE` or `sidecar
     /// deploy`. If so, they do not show whether the user's next Compose command will pass it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_listed: bool,
-    /// Named services that the Compose file lacks now, as after a rollback. They are chosen again
-    /// when they return.
+    /// Services that the user selected, but that the Compose file no longer has, as after a
+    /// rollback. They are selected again if they reappear in the file.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub missing: BTreeSet<String>,
-    /// The mount sources of data on this host, present and former ones.
+    /// The volumes and directories in which services on this host store data, or did so before.
     #[serde(skip_serializing_if = "Vec::is_empty", rename = "usages")]
     pub(crate) records: Vec<MountRecord>,
     /// The containers that `sidecar down` has stopped or removed, until their services run again.
@@ -167,7 +170,8 @@ impl Placement {
         }
     }
 
-    /// The saved containers of the services that have none among the `present` ones.
+    /// Returns the containers that `sidecar down` saved, for those services that have no container
+    /// in `present`.
     pub(crate) fn removed_containers(&self, present: &[LocalContainer]) -> Vec<LocalContainer> {
         let is_removed =
             |saved: &&SavedContainer| present.iter().all(|other| other.service != saved.service);

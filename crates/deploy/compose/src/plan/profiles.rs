@@ -15,7 +15,8 @@ use std::collections::BTreeSet;
 use crate::{plan::Plan, rules::order::reachable_from};
 
 impl<'a> Plan<'a> {
-    /// Whether a service counts as part of the running project. One in a profile may never run.
+    /// Whether a service counts as part of the running project. A service in a Compose profile may
+    /// not, since the profile may never be enabled.
     pub fn is_active(&self, name: &str) -> bool {
         self.is_in_use(name) || (self.was_active(name) && self.superseding_service(name).is_none())
     }
@@ -45,8 +46,9 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Returns the end of the message "use a host that runs …", for a service that has no container
-    /// on this host.
+    /// Returns the text that completes the message "use a host that runs …": the name of a service
+    /// and, if known, one of its hosts. The message is shown for a service that has no container on
+    /// this host.
     pub fn host_hint(&self, name: &str) -> String {
         let project = self.project;
         let needed = self.remote_tools.get(name).copied().unwrap_or(name);
@@ -117,8 +119,9 @@ impl<'a> Plan<'a> {
         &commands - &needed.collect()
     }
 
-    /// Whether another service's settings contain this service's address. A service that already
-    /// ran here as a tool stays a tool, since no other host may run it.
+    /// Whether another service's settings contain this service's address. Always false for a
+    /// service that already has a real container here: it stays a local tool, because there may be
+    /// no other host that runs it.
     fn is_referenced_by_address(&self, name: &str) -> bool {
         let (project, hosts) = (self.project, self.project.host_names(name));
         let mut others = project.callees(name).map(|other| &project.services[other]);

@@ -29,8 +29,8 @@ use crate::project::{
     targets,
 };
 
-/// Compose starts a container within this time of creating it. A later start time reveals a manual
-/// restart or a reboot, which Docker's restart count omits.
+/// Maximum time between a container's creation and its first start by Compose. A later start time
+/// reveals a manual restart or a reboot, which Docker's restart count omits.
 const FIRST_START_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// A container of the project on this host, running or not.
@@ -99,9 +99,10 @@ pub struct LocalContainer {
     pub(crate) hash: String,
     pub image: Option<String>,
     pub(crate) entrypoint: Vec<String>,
-    /// The hostnames that the override file linked, each with its [target](crate::plan::links).
+    /// The links that the override file gave the container: each hostname with the [network
+    /// alias](crate::plan::links) that it points to.
     pub(crate) links: BTreeMap<String, String>,
-    /// The link targets among the container's network aliases.
+    /// The container's network aliases that sidecar added for other containers' links to point to.
     pub(crate) targets: BTreeSet<String>,
     /// The container's current IP addresses.
     pub(crate) addresses: Vec<IpAddr>,
@@ -255,7 +256,7 @@ impl LocalContainer {
     }
 }
 
-/// Parses `80/tcp`, or `80` as Compose may pass it on.
+/// Parses a TCP port such as `80/tcp`. Compose may omit the protocol, so `80` is accepted too.
 fn parse_tcp_port(text: &str) -> Option<u16> {
     text.trim_end_matches("/tcp").parse().ok()
 }

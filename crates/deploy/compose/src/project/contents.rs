@@ -49,8 +49,8 @@ pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io:
 }
 
 /// Scans a host path that containers have mounted from `since` onwards. Also returns the relative
-/// path of a file that a container wrote: one that is newer than `since`, or whose owner differs
-/// from that of `root`'s parent.
+/// path of one file that a container wrote. A file counts as such if it is newer than `since`, or
+/// has a different owner than the parent directory of `root`.
 pub(crate) fn scan_host_path(
     root: &Path,
     since: Option<Timestamp>,
@@ -115,7 +115,8 @@ pub(crate) fn has_only_logs(root: &Path) -> bool {
         }
         if let Ok(file) = File::open(path) {
             let start = read_first_bytes(path);
-            // After logrotate's `copytruncate`, a log may begin with a hole.
+            // After logrotate's `copytruncate`, a text log may be a sparse file that begins with
+            // zero bytes.
             let has_hole = start.iter().all(|byte| *byte == 0);
             return !start.contains(&0) || (has_hole && ends_with_newline(file));
         }
@@ -145,8 +146,8 @@ fn visit_files(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) -> io::Resu
     Ok(())
 }
 
-/// Returns a path without the symbolic links in the part of it that exists, such as `current` among
-/// release directories.
+/// Resolves the symlinks in a path, such as a `current` link to a release directory. The end of the
+/// path need not exist.
 pub fn resolve_symlinks(path: &Path) -> PathBuf {
     let real = path.ancestors().find_map(|known| {
         let mut real = known.canonicalize().ok()?;
@@ -166,7 +167,7 @@ pub(super) fn may_hold_data(path: &Path) -> bool {
             start.is_empty() || start.contains(&0)
         }
         Ok(metadata) => metadata.is_dir() && !has_only_scripts(path),
-        // Docker will create a directory at a missing path.
+        // A missing path may come to hold data, because Docker creates a directory there.
         Err(_) => true,
     }
 }

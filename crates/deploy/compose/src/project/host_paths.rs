@@ -20,7 +20,8 @@ const HOST_IDENTITY_FILES: [&str; 11] = [
     "timezone",
 ];
 
-/// Standard directories. A project's own files may lie below them.
+/// Directories that belong to the host when mounted as a whole. Paths below them may belong to a
+/// project.
 const STANDARD_DIRECTORIES: [&str; 10] = [
     "/etc", "/home", "/media", "/mnt", "/opt", "/root", "/srv", "/tmp", "/var", "/var/lib",
 ];
@@ -40,8 +41,8 @@ const SYSTEM_TREES: [&str; 8] = [
 const TEMPORARY_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
 
 impl ServiceMount {
-    /// Whether the source is the host's temporary directory, whose files say nothing about a
-    /// service.
+    /// Whether the mount's source is `/tmp` or `/var/tmp`. Every process may write there, so the
+    /// files are no evidence that the service has data.
     pub(crate) fn is_temporary_directory(&self) -> bool {
         TEMPORARY_DIRECTORIES
             .map(Path::new)

@@ -55,7 +55,8 @@ pub struct Project {
     pub volumes: Volumes,
     pub(crate) secrets: Value,
     pub(crate) configs: Value,
-    /// The values of the forwarded variables, and of those from which Compose makes secrets.
+    /// Values that must not be printed: those of the forwarded variables, and of the variables that
+    /// supply Compose secrets.
     #[serde(skip)]
     pub confidential_values: Vec<String>,
     /// The variables that Compose has replaced with an empty string, since they are not set.
@@ -67,7 +68,7 @@ pub struct Project {
     /// The JSON from which the project was parsed.
     #[serde(skip)]
     pub document: String,
-    /// What this host has in the mount sources of its services.
+    /// The results of scanning the services' volumes and bind mounts on this host for data.
     #[serde(skip)]
     pub(crate) scan: MountScan,
 }
@@ -216,7 +217,8 @@ impl Project {
         names
     }
 
-    /// The other services with the `container_name` of this one. Their profiles exclude each other.
+    /// Returns the other services that have the same `container_name` as this one. Such services
+    /// are in profiles that are never enabled together.
     pub(crate) fn name_conflicts<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         let own = &self.services[name].container_name;
         let others = self.services.iter().filter(move |(other, service)| {
@@ -270,7 +272,8 @@ impl Project {
         self.shares_image(name) && !self.services[name].command.is_null() && !self.is_called(name)
     }
 
-    /// Whether a service may have inherited the `EXPOSE` of a server, and no other service refers
+    /// Whether a service may be a worker that merely inherited `EXPOSE` from a server's image: it
+    /// shares an image or overrides the entry point, declares no port, and no other service refers
     /// to it.
     pub(crate) fn may_be_worker(&self, name: &str) -> bool {
         let Some(service) = self.services.get(name) else {
@@ -282,7 +285,7 @@ impl Project {
             && !others.any(|other| self.refers_to(other, name))
     }
 
-    /// Whether another service, which is no job, has the same image or build.
+    /// Whether another service has the same image or build. Jobs do not count.
     fn shares_image(&self, name: &str) -> bool {
         let service = &self.services[name];
         let mut others = self
@@ -425,7 +428,7 @@ impl Project {
         mounts.any(|mount| mount.real_source.as_ref() == Some(source))
     }
 
-    /// Whether a network exists for this project and this host alone.
+    /// Whether a network is private to this project and this host: a bridge that is not `external`.
     pub fn is_own_network(&self, name: &str) -> bool {
         let network = self.networks.get(name);
         network.is_none_or(|network| !network.external && network.is_bridge())
@@ -466,7 +469,8 @@ impl Project {
             return false;
         }
         let is_remote = self.volumes.get(&one.source).is_some_and(Volume::is_remote);
-        // A service that mounts its source code does not use other services' data below it.
+        // A mount of source code does not count as sharing the data directories below it, because
+        // its service does not use that data.
         let contains =
             |outer: &ServiceMount, inner: &ServiceMount| !outer.is_source && outer.contains(inner);
         !is_remote && (one.source == other.source || contains(one, other) || contains(other, one))
@@ -525,7 +529,7 @@ impl ComposeService {
             .unwrap_or(1)
     }
 
-    /// Whether the file asks for no container, as for a base image.
+    /// Whether the service is scaled to zero, for example because it only builds a base image.
     pub(crate) fn has_no_replicas(&self) -> bool {
         self.replicas() == 0
     }
@@ -566,7 +570,7 @@ impl ComposeService {
         self.data_mounts().any(|mount| mount.is_at(path))
     }
 
-    /// The data mount with this source, at whichever path.
+    /// Returns the service's data mount that has this source, whatever its path in the container.
     pub(crate) fn mount_of(&self, source: &MountSource) -> Option<&ServiceMount> {
         self.data_mounts()
             .find(|mount| mount.real_source.as_ref() == Some(source))
@@ -709,8 +713,8 @@ fn parse_port_range(text: &str) -> Option<Vec<PortKey>> {
     )
 }
 
-/// Finds words that are a prefix and a number, such as `db:5432`. In `db:1234@…`, the number is a
-/// password.
+/// Returns the numbers that directly follow `prefix` in `text`, such as 5432 in `db:5432`. The
+/// number in `db:1234@…` is a password, and is skipped.
 fn numbers_after<'a>(prefix: &'a str, text: &'a str) -> impl Iterator<Item = u16> {
     text.match_indices(prefix).filter_map(move |(at, _)| {
         let is_inside_word = text[..at].ends_with(is_hostname_char);

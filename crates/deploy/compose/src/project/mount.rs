@@ -20,9 +20,9 @@ pub enum MountRole {
     #[default]
     System,
     ReadOnly,
-    /// A text file or scripts that merely lack `:ro`.
+    /// The mount holds a text file or scripts. It is writable only because the user omitted `:ro`.
     Config,
-    /// A directory for logs or sockets, which a service may leave behind.
+    /// The mount is a directory for logs or sockets, so it need not move with its service.
     Logs,
     Data,
 }
@@ -110,8 +110,8 @@ impl ServiceMount {
         Path::new(&self.target) == Path::new(path)
     }
 
-    /// Whether `source` could be this mount's source in a copy of the project with another name or
-    /// directory.
+    /// Whether `source` could be the source of this same mount under another project name or
+    /// directory, judging by its name.
     pub(crate) fn is_named_like(&self, source: &MountSource) -> bool {
         match source {
             MountSource::Volume(name) => name.ends_with(&format!("_{}", self.source)),

@@ -26,7 +26,8 @@ pub struct SavedContainer {
     pub records: Vec<MountRecord>,
     path_variables: Vec<(String, String)>,
     binds: BTreeMap<String, String>,
-    /// The bind mounts that held no data, and so have lost none if they are still empty.
+    /// The bind mounts that held no data when the container was saved. If they are still empty
+    /// later, that does not indicate data loss.
     pub(crate) empty_binds: Vec<MountSource>,
 }
 

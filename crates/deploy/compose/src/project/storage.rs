@@ -41,8 +41,8 @@ pub struct MountRecord {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MountContents {
     pub files: FileState,
-    /// Whether the source was in use rather than just copied: Compose created the volume, or a
-    /// process wrote the data in place.
+    /// Whether there is evidence that the source was really used, rather than just copied here:
+    /// Compose created the volume, or a process wrote the data in place.
     pub shows_use: bool,
     /// When the source was created or filled.
     pub(crate) filled_at: Option<Timestamp>,
@@ -54,7 +54,8 @@ pub enum FileState {
     #[default]
     Missing,
     None,
-    /// Files with no sign that a container wrote them, such as configuration or scripts.
+    /// The source has files, such as configuration or scripts, but no sign that a container wrote
+    /// them.
     Unwritten,
     Data,
 }

@@ -10,7 +10,8 @@ pub(crate) fn parse_link(link: &str, project: &str) -> Option<(String, String)> 
     Some((name.to_owned(), parse_alias(alias, project)?))
 }
 
-/// Returns the link target for a network alias, or `None` for a user-defined alias.
+/// Strips the project suffix from a network alias that sidecar generated. Returns `None` for a
+/// user-defined alias.
 pub(crate) fn parse_alias(alias: &str, project: &str) -> Option<String> {
     alias
         .strip_suffix(&alias_suffix(project))
@@ -30,7 +31,8 @@ pub(crate) fn by_name_target(name: &str) -> String {
     format!("{name}.by-name")
 }
 
-/// Splits `OTHER:NAME` or `OTHER`.
+/// Splits a Compose link of the form `SERVICE:ALIAS`. For a bare `SERVICE`, the alias is the
+/// service's name.
 pub(crate) fn split_link(link: &str) -> (&str, &str) {
     link.split_once(':').unwrap_or((link, link))
 }

@@ -108,7 +108,8 @@ impl FixWording {
         )
     }
 
-    /// The setting that keeps published ports open during a deploy.
+    /// Returns the label or setting that keeps published ports open during a deploy, for use in
+    /// advice.
     pub fn ingress_setting(self) -> &'static str {
         self.for_deploy_or_up(
             "the label SidecarIngress=true",
@@ -116,7 +117,7 @@ impl FixWording {
         )
     }
 
-    /// The setting that lets containers call each of several services without a stand-in.
+    /// Returns the advice to let containers call some services directly, without a stand-in.
     pub fn direct_setting(self) -> &'static str {
         self.for_deploy_or_up(
             "give each the label SidecarDirect=true",
@@ -124,7 +125,7 @@ impl FixWording {
         )
     }
 
-    /// The setting that proxies a service as HTTP.
+    /// Returns the flag or setting that makes the proxy treat a service as HTTP, for use in advice.
     pub fn http_setting(self, service: &str) -> String {
         self.for_deploy_or_up(
             format!("`--http {service}`"),

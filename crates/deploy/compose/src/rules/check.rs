@@ -32,37 +32,45 @@ pub struct CheckId {
 }
 
 /// The kind of a check. Each variant documents its [`CheckId::subjects`]. Override files store
-/// both, so they never change.
+/// codes and subjects, so neither may ever change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CheckCode {
     NoGossipKey,
     AgentNotReady,
-    /// Subjects: the project, and the hosts of another project with the same name.
+    /// Another project in the cluster has the same name. Subjects: the project, and the hosts of
+    /// the other project.
     #[serde(rename = "stranger")]
     NameConflict,
-    /// Subject: the project.
+    /// A guest sees none of the project's services in the cluster. Subject: the project.
     UnseenProject,
-    /// Subjects: `PROJECT/SERVICE`, and the other hosts that run it.
+    /// A stateful service would run here while other hosts run it too. Subjects: `PROJECT/SERVICE`,
+    /// and those hosts.
     SecondCopy,
-    /// Subjects: the service, and the host with its data.
+    /// A service would start here without its data. Subjects: the service, and the host that should
+    /// have the data.
     EmptyCopy,
-    /// Subjects: the service, and its home (the host that holds its current data).
+    /// A service would start on an old copy of its data. Subjects: the service, and its home (the
+    /// host that holds its current data).
     OutdatedCopy,
-    /// Subject: the service.
+    /// A service would leave its data on this host behind. Subject: the service.
     AbandonedData,
-    /// Subjects: the shared mount or namespace, the local services, and the remote ones. Each list
-    /// of services is one space-separated subject.
+    /// Services that share a mount or namespace would run on different hosts. Subjects: the shared
+    /// mount or namespace, the local services, and the remote ones. Each list of services is one
+    /// space-separated subject.
     Separation,
-    /// Subjects: the service, the mount source with its data, and its new mount source.
+    /// A service would mount a different volume or directory than the one with its data. Subjects:
+    /// the service, the mount source with its data, and its new mount source.
     Relocation,
-    /// Subjects: the service, and the other container.
+    /// Another container already uses the service's data. Subjects: the service, and the other
+    /// container.
     SecondWriter,
-    /// Subject: the project.
+    /// Docker is rootless, so the agent may be unable to route traffic to the containers. Subject:
+    /// the project.
     RootlessEngine,
     /// Any other risk to data. No host stores this code.
     DataAtRisk,
-    /// A mere warning, or a code of a later version.
+    /// A check that only warns, or an unknown code from a later version.
     #[default]
     #[serde(other)]
     Other,
@@ -108,8 +116,8 @@ impl FailedCheck {
         !(options.move_data && self.is_about_data())
     }
 
-    /// Returns the problem to print. An overridden check becomes a warning without a fix, which
-    /// would read like an error.
+    /// Returns the problem to print. An overridden check becomes a warning. Its suggested fix is
+    /// removed, because the fix would make it read like an error.
     pub fn into_problem(self, options: &DeployOptions) -> Problem {
         match options.force && self.may_override(options) {
             true => self.problem.into_warning().fix("").run(""),

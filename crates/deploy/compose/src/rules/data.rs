@@ -49,7 +49,8 @@ pub enum CopyMode {
     No,
     /// The user has passed `--move-data`.
     Requested,
-    /// `sidecar up` has approved the move, and a single host sees only one step of it.
+    /// `sidecar up` has already approved the move. The host that runs a stage sees only one step of
+    /// it, and so does not check it again.
     Planned,
 }
 
@@ -63,10 +64,11 @@ pub struct DataDecision {
     pub conflict: Option<PlacementConflict>,
 }
 
-/// A placement that breaks the data rule. Hosts are identified by index.
+/// A placement that would separate a service from its data, or split that data across hosts. Hosts
+/// are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PlacementConflict {
-    /// The service would change its host without its data.
+    /// The service would move to another host and leave its data behind.
     OtherHost { from: usize, to: usize },
     /// Several hosts have data, and only the copy on `target` would still be used.
     SeveralCopies { holders: Vec<usize>, target: usize },
@@ -109,13 +111,14 @@ pub fn decide_data_placement(
             conflict: (copying == CopyMode::No)
                 .then_some(PlacementConflict::OtherHost { from, to }),
         },
-        // A host reports no risk for a copy that the user has already abandoned with `--force`.
+        // Several copies are fine if the target has one and no host reports an error. That is the
+        // case once the user has abandoned the other copies with `--force`.
         (_, [to]) if holders.contains(to) && risks.iter().all(FailedCheck::is_warning) => {
             report(risks)
         }
         (_, &[target]) => refuse(PlacementConflict::SeveralCopies { holders, target }),
-        // Copies that the user forced may keep running, but an old volume must not become another
-        // copy.
+        // Several hosts may run the service only if all of them already run it on their own data,
+        // which the user must have forced. An old volume must not become another live copy.
         _ if targets.iter().all(runs_on_data) => report(risks),
         _ => refuse(PlacementConflict::SeveralTargets(targets)),
     }

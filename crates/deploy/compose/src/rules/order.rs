@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// The service runs the new version, but has not proved healthy.
+    /// Checks the health of a service that already runs the new version.
     Check,
     Replace,
     Start,
@@ -30,10 +30,10 @@ pub struct PendingWork<'a> {
 /// How much a call that is not declared in `depends_on` affects the order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallOrdering {
-    /// `sidecar deploy` uses such calls only to break ties.
+    /// Undeclared calls only break ties. `sidecar deploy` uses this mode.
     Advisory,
-    /// Under `sidecar up`, a callee has the new version on all hosts before its caller gets it on
-    /// any.
+    /// A callee gets the new version on all hosts before its caller gets it on any. `sidecar up`
+    /// uses this mode.
     Binding,
 }
 
@@ -51,7 +51,7 @@ pub struct DependencyGraph<'a> {
     calls: CallOrdering,
 }
 
-/// Returns all nodes at the end of one or more edges from `start`.
+/// Returns all nodes that are reachable from `start` through at least one edge.
 pub fn reachable_from<'a, I: IntoIterator<Item = &'a str>>(
     start: &'a str,
     edges: impl Fn(&'a str) -> I,
@@ -73,7 +73,8 @@ fn has_one_way_edge(edges: &Edges<'_>, from: &str, to: &str) -> bool {
 }
 
 impl<'a> DependencyGraph<'a> {
-    /// Builds the graph. `depends_on` and `names` each take a service and a possible dependency.
+    /// Builds the graph. `depends_on(a, b)` says whether service `a` lists `b` in `depends_on`, and
+    /// `names(a, b)` whether the settings of `a` mention `b`.
     pub fn new(
         services: &[&'a str],
         depends_on: impl Fn(&str, &str) -> bool,
@@ -115,7 +116,8 @@ impl<'a> DependencyGraph<'a> {
 
     fn waits_for(&self, work: &PendingWork<'_>, other: &PendingWork<'_>) -> bool {
         match (work.action, other.action) {
-            // A job does not wait for the replacement of a service that it merely names.
+            // A job waits for the replacement of a service in its `depends_on`, but not of one that
+            // its settings merely mention.
             (Action::Run, Action::Replace) => {
                 has_one_way_edge(&self.requires, work.service, other.service)
             }

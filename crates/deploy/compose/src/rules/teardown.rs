@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 pub struct VolumeDeclarations {
     /// The declared volumes, by their keys in the Compose file.
     pub volumes: BTreeMap<String, VolumeDeclaration>,
-    /// Whether a file that may declare further external volumes cannot be parsed.
+    /// Whether one of the Compose files could not be parsed. That file may declare more external
+    /// volumes.
     pub is_incomplete: bool,
 }
 
@@ -28,7 +29,8 @@ pub struct VolumeDeclaration {
 /// The `name` of a declared volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeName {
-    /// The file sets none, so Compose derives it from the key.
+    /// The Compose file sets no name, so Compose derives one from the project name and the volume's
+    /// key.
     #[default]
     Derived,
     Fixed(String),
@@ -76,8 +78,8 @@ pub fn decide_volume<'a>(
     let is_declared = files.iter().any(|file| file.owns(project, name));
     let is_related = match volume.owner {
         Some(owner) => owner == project,
-        // A volume that was copied by hand has no labels. One with a fixed name may belong to any
-        // project.
+        // The volume has no project label, as when it was copied by hand. Require the project's
+        // prefix, because a volume with a fixed name may belong to any project.
         None => {
             volume.is_own_anonymous || (is_declared && name.starts_with(&format!("{project}_")))
         }
@@ -99,7 +101,7 @@ pub fn decide_volume<'a>(
 }
 
 impl VolumeDeclarations {
-    /// Returns why these files forbid the deletion of a volume, if they do.
+    /// Returns the reason, if any, why these declarations forbid deleting `volume`.
     pub fn reason_to_keep(
         &self,
         project: &str,

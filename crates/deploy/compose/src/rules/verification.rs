@@ -16,16 +16,17 @@ use deploy_state::{CallCount, Difference, ServiceStatus};
 use problem::{Error, Exit, Problem};
 use sys::text::format_list;
 
-/// Interval between comparisons.
+/// Interval at which a deploy polls the services' statuses while it waits for them to become
+/// stable.
 pub const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a service gets to recover. This is also the window in which failed calls are counted.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest wait for further calls after the first ones have failed.
+/// How long to wait for more calls if some have failed, but too few to decide.
 pub const MORE_CALLS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum number of failed calls that fails a deploy. Fewer may just be clients that gave up
 /// early.
 const FAILED_CALLS_MIN: u64 = 3;
-/// Maximum number of further failures that an error names.
+/// Maximum number of other failed services that a deploy error lists.
 const REPORTED_FAILURES_MAX: usize = 3;
 
 #[derive(Debug, Clone, Copy)]
@@ -108,7 +109,7 @@ pub fn describe_calls(CallCount { total, errors, .. }: CallCount) -> String {
 pub struct Verification<'a> {
     scope: VerificationScope<'a>,
     timeout: Duration,
-    /// The restarts that each failed container had when it was first seen.
+    /// The restart count of each failed container when it was first seen, by container ID.
     restarts: HashMap<String, u64>,
 }
 
@@ -149,8 +150,9 @@ impl<'a> Verification<'a> {
                     .iter()
                     .filter(|other| other.service == status.service);
                 let calls = sum_calls(same.filter_map(|other| other.calls));
-                // Errors of a service from an earlier step may have been caused by a dependency
-                // that a later step has since replaced.
+                // The failed calls of a service from an earlier step may be due to a dependency
+                // that a later step has since replaced. So blame the service only once those calls
+                // have left the counting window.
                 let is_own_fault =
                     matches!(self.scope, VerificationScope::Peers(_)) || waited >= RECOVERY_TIMEOUT;
                 match ErrorRateVerdict::from_calls(calls) {
@@ -179,8 +181,8 @@ impl<'a> Verification<'a> {
     fn is_permanent(&mut self, status: &ServiceStatus, difference: &Difference) -> bool {
         match (&difference.kind, &difference.container) {
             (DifferenceKind::Stopped | DifferenceKind::Outdated, _) => true,
-            // A further restart is final only if the container replaces a working one. Any other
-            // container may be waiting for a dependency, and gets the whole timeout.
+            // Another restart fails the deploy only if the container replaces a working one. Any
+            // other container may be waiting for a dependency, and gets the whole timeout.
             (DifferenceKind::Restarting, Some(id)) if status.baseline.replaces_working() => {
                 let earlier = self
                     .restarts

@@ -28,7 +28,7 @@ const CONNECTIONS_MAX: usize = 8192;
 struct Forwarder {
     targets: Vec<IpAddr>,
     permits: Arc<Semaphore>,
-    /// Signals each connection that has reached a target.
+    /// Notified for each connection that reaches a target, which resets the idle timeout.
     used: Notify,
 }
 
@@ -51,7 +51,7 @@ pub(super) async fn run(arguments: &[String]) -> io::Result<()> {
 }
 
 async fn listen(port: u16) -> io::Result<TcpListener> {
-    // The first socket accepts both families, but the kernel may lack IPv6.
+    // An IPv6 socket accepts IPv4 connections too. Fall back to IPv4 if the kernel lacks IPv6.
     match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
         Ok(listener) => Ok(listener),
         Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,
@@ -85,7 +85,7 @@ impl Forwarder {
             let permit = self.permits.clone().acquire_owned().await;
             let forwarder = self.clone();
             tokio::spawn(async move {
-                // The client sees any failure as the end of its connection.
+                // Ignore errors: the client just sees its connection close.
                 let _ = forwarder.forward(client, port, number).await;
                 drop(permit);
             });

@@ -25,7 +25,8 @@ const CHECK_SOCKET_NAME: &str = "sidecar-stand-in";
 /// Number of failed checks that make the container unhealthy. A check that Docker cannot start
 /// counts too.
 pub(crate) const CHECK_RETRIES: u32 = 3;
-/// Delay before the state is first repeated. `STATE_REPEAT_INTERVAL` applies to later repeats.
+/// Delay before an unchanged health state is first reported again. `STATE_REPEAT_INTERVAL` applies
+/// to later repeats.
 const FIRST_STATE_REPEAT_DELAY: Duration = Duration::from_secs(20);
 const STATE_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// A check that arrives this long after the last reply is late. Docker gives up starting a check
@@ -87,10 +88,10 @@ async fn serve_checks_on(
 /// Decides when to reply to health checks. Does no I/O.
 #[derive(Default)]
 struct ReplySchedule {
-    /// Whether the service is routable; `None` until it has been for the first time.
+    /// Whether the service is routable; `None` until it first becomes routable.
     is_routed: Option<bool>,
-    /// Number of replies since the last state change or irregular check, and the time of the
-    /// latest.
+    /// The number of replies sent since the state last changed or a check arrived late or
+    /// overlapped another, and the time of the latest reply.
     answers: Option<(u32, Instant)>,
 }
 
@@ -102,8 +103,8 @@ impl ReplySchedule {
         }
     }
 
-    /// Resets the reply count if a check is irregular: it is late, or others are still
-    /// `unanswered`.
+    /// Records the arrival of a health check. Resets the reply count if the check is late or others
+    /// are still `unanswered`, since Docker may then have missed a result.
     fn record_check(&mut self, unanswered: usize, now: Instant) {
         self.answers
             .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_CHECK_THRESHOLD);

@@ -16,7 +16,7 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long agents may be unreachable, as during a restart. Waiting for another host's job has no
 /// timeout.
 const AGENT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for the agent's reply, for which it queries several hosts.
+/// Timeout for the agent's reply to a lock request. The agent has to query several hosts first.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn wait_for_lock(job: &str, dependencies: &[String]) -> io::Result<()> {

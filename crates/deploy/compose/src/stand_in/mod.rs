@@ -47,13 +47,14 @@ pub(crate) const LOCK_COMMAND: &str = "stand-in-lock";
 pub(crate) const PLACEHOLDER_COMMAND: &str = "stand-in-placeholder";
 /// The subcommand of a container that forwards a temporary IP address after a deploy.
 pub(crate) const FORWARDER_COMMAND: &str = "stand-in-forwarder";
-/// Mount of the directory with the proxy's socket, relative to the working directory.
+/// The path, relative to the working directory, at which the container mounts the directory with
+/// the proxy's socket.
 pub(crate) const PROXY_DIRECTORY: &str = "proxy";
 /// Backoff range for connecting to the proxy.
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(5);
 const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(500);
-/// How long clients are kept waiting without a proxy. It may never return, for example if the state
-/// directory was moved.
+/// How long clients are kept waiting while there is no proxy, before they are refused. The proxy
+/// may never come back, for example if the state directory was moved.
 const PROXY_OUTAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the proxy to close client connections before the container's network is torn down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -184,7 +185,8 @@ impl StandIn<'_> {
         let mut pauses = Backoff::new(RECONNECT_DELAY_MIN, RECONNECT_DELAY_MAX);
         self.log_state_change("waiting for a healthy instance");
         if StandInChannel::connect(Path::new(PROXY_DIRECTORY)).is_err() {
-            // Without a proxy to say whether the service is up, use the last known state.
+            // There is no proxy to say whether the service is up, so reopen the ports that were
+            // open when the container last ran.
             self.sockets.reopen_stored_ports();
         }
         loop {

@@ -11,8 +11,8 @@ use net::linux::stand_in::{PORTS_MAX, accept_syns, format_port, parse_port};
 use routes::PortKey;
 use socket2::{Domain, Socket, Type};
 
-/// File in the container that lists the open ports. After a reboot they are reopened before the
-/// proxy runs, so that clients wait.
+/// File in the container that lists the open ports. After a reboot, the stand-in reopens them
+/// before the proxy runs, so that clients wait instead of being refused.
 const PORTS_FILE: &str = "ports";
 /// Maximum number of clients that wait at a port.
 const LISTEN_BACKLOG: i32 = 4096;
@@ -51,8 +51,8 @@ impl Sockets {
     pub(super) fn close(&mut self, port: PortKey) {
         for (_, socket) in self.0.extract_if(.., |(open, _)| *open == port) {
             if port.0 == Protocol::Tcp {
-                // An earlier proxy may still have the socket. This fails only if it no longer
-                // listens.
+                // Shut the socket down explicitly, because an earlier proxy process may still hold
+                // a copy of it. The call fails only if the socket has already stopped listening.
                 let _ = socket.shutdown(Shutdown::Both);
             }
         }

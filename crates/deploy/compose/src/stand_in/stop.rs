@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::PROXY_DIRECTORY;
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout for the agent's reply, for which it may query Docker.
+/// Timeout for the agent's reply. The agent may have to query Docker first.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until the agent lets the stand-in exit. Returns at once on a guest, without an agent, or

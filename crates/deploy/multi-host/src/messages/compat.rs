@@ -94,8 +94,8 @@ fn boolean_flags(options: &mut DeployOptions) -> [(&'static str, &mut bool); 7] 
     ]
 }
 
-/// Completes the report of a host with version 0.6.0, which knows only whether the mounts inside
-/// the project exist.
+/// Converts the report of a host with version 0.6.0 to the current form. That version reports only
+/// the mounts inside the project, and only whether they exist.
 pub(crate) fn upgrade_report(report: &mut HostReport) {
     report.failed_checks.iter_mut().for_each(upgrade_check);
     report

@@ -29,9 +29,11 @@ use self::compat::StageRequest;
 pub struct ProtocolRevision(u32);
 
 impl ProtocolRevision {
-    /// Adds the requests after [`Request::Logs`], and a second [`Request::Check`].
+    /// The revision of version 0.7.0. It adds the requests declared after [`Request::Logs`], and
+    /// allows [`Request::Check`] to be repeated.
     pub const V0_7: Self = Self(1);
-    /// Adds the requests after [`Request::LastLines`], and fixes that are worded for `--move-data`.
+    /// The revision of version 0.8.0. It adds the requests declared after [`Request::LastLines`],
+    /// and hosts take `--move-data` into account when they suggest fixes.
     pub const V0_8: Self = Self(2);
     pub const CURRENT: Self = Self::V0_8;
 }
@@ -65,16 +67,16 @@ pub enum Request {
     Describe,
     /// Takes the project's lock, waiting for other runs to finish. Returns whether it had to wait.
     Lock,
-    /// Returns the paths whose content the host lacks. The laptop then sends a stream for each, and
-    /// gets a second response.
+    /// Offers the files of a release. Returns the paths whose content the host lacks. The laptop
+    /// then sends a stream for each, and gets a second response.
     Offer(Manifest),
     /// Runs the preflight checks. Returns a [`HostReport`].
     Check(StageRequest),
     /// Builds and pulls the images for the checked request. Returns [`HostWork`].
     Prepare,
-    /// Fails if `Invite` and `Join` would lack their privileges.
+    /// Checks that the session has the root privileges that `Invite` and `Join` need.
     RequireRoot,
-    /// Creates an invitation, and returns its join line.
+    /// Creates an invitation to the cluster, and returns the line to pass to `sidecar join`.
     Invite,
     Join(String),
     /// Installs the files, and runs a stage of a deploy.
@@ -109,13 +111,14 @@ pub enum Request {
     /// Lists what `sidecar down` would remove. Returns a [`Teardown`].
     PlanTeardown {
         removes_volumes: bool,
-        /// The volumes in the checkout. Version 0.7.0 neither sends nor reads them.
+        /// The volumes that the checkout's Compose files declare. Version 0.7.0 neither sends nor
+        /// reads them.
         #[serde(default)]
         declarations: Option<VolumeDeclarations>,
     },
     /// Stops and removes the containers of these services.
     RemoveServices(Vec<String>),
-    /// Removes the rest of the planned teardown.
+    /// Removes the stand-ins, networks and volumes that remain after `RemoveServices`.
     FinishTeardown,
     /// Returns a content ID for each of these paths as it will be after the upload; `None` for an
     /// unreadable file.
@@ -260,12 +263,13 @@ pub struct Service {
     pub is_local: bool,
     pub is_built: bool,
     pub image: Option<String>,
-    /// Whether plain Compose runs it on this host, so that other hosts cannot reach it.
+    /// Whether plain Compose runs the service on this host, so that other hosts cannot reach it.
     pub is_unmanaged: bool,
     pub depends_on: Vec<String>,
-    /// The other services that its settings name, or that are replaced with it.
+    /// The other services that this service's settings mention, or that are replaced together with
+    /// it.
     pub calls: Vec<String>,
-    /// The services with which it shares files or a namespace.
+    /// The other services with which this service shares files or a namespace.
     pub shares: Vec<String>,
     pub data: DataState,
     /// The name of the cluster member that holds the service's data.
@@ -281,7 +285,8 @@ pub struct Service {
 #[serde(default)]
 pub struct DataMount {
     pub service: String,
-    /// The path in the container, which pairs up the mount sources of two hosts.
+    /// The path in the container. It identifies the same mount on two hosts, whose sources may
+    /// differ.
     pub target: String,
     /// An absolute path, or the name of a volume.
     pub source: String,
@@ -300,8 +305,8 @@ impl DataMount {
     }
 }
 
-/// A mount, secret or config of a service that a host runs before or after the deploy, and what the
-/// host has for it.
+/// A mount, secret or config of a service that a host runs before or after the deploy, with the
+/// state of its files on that host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MountInput {
@@ -323,8 +328,9 @@ pub struct MountInput {
 }
 
 impl MountInput {
-    /// Returns the source with files that did not come from the checkout. That may be the previous
-    /// source, since `~` may have resolved differently for the current container.
+    /// Returns the mount source that has files which did not come from the checkout, if any. This
+    /// may be the running container's source rather than the new one, since `~` may have resolved
+    /// differently for that container.
     pub(crate) fn host_owned_source(&self) -> Option<&String> {
         match self.host_files {
             HostFiles::Some(_) => Some(&self.mount.source),
@@ -333,7 +339,7 @@ impl MountInput {
         }
     }
 
-    /// Names the source in a message.
+    /// Returns the name of the mount source to use in messages.
     pub(crate) fn display_name(&self) -> String {
         match &self.project_path {
             Some(path) => path.clone(),
@@ -349,7 +355,7 @@ pub enum Access {
     ReadOnly,
     /// The mount is writable (no `:ro`), but holds a configuration file or scripts.
     Config,
-    /// This or another service may store files in the mount, so the data rule applies.
+    /// This or another service may store files in the mount, so the data-loss checks apply to it.
     Data,
 }
 
@@ -419,14 +425,15 @@ pub struct ImageHistory {
 #[serde(default)]
 pub struct HostWork {
     pub actions: Vec<(String, Action)>,
-    /// Whether the host's placement, stand-ins or orphans need a step too.
+    /// Whether the host has work besides `actions`, such as updating its placement or stand-ins, or
+    /// removing orphans.
     pub has_more: bool,
     /// Whether the override file has to be rewritten even if no container changes.
     pub is_override_outdated: bool,
     /// The services that the project no longer has, if they are removed.
     pub orphans: Vec<String>,
-    /// The IDs of containers that restart with a dependency or because of `--recreate`. A single
-    /// stage cannot determine these itself.
+    /// The IDs of containers that must restart with a dependency or because of `--recreate`. They
+    /// are passed to each stage, which sees only part of the deploy.
     pub restarted: Vec<String>,
     pub warnings: Vec<Problem>,
     /// Informational messages that need no action.

@@ -40,7 +40,8 @@ impl AlreadyFailing {
         self.services.is_empty()
     }
 
-    /// Whether some services were already failing, and the deploy has updated others that all work.
+    /// Whether the deploy succeeded apart from the already failing services: there are such
+    /// services, at least one other service was updated, and all others work.
     pub fn are_others_deployed(&self, statuses: &[ServiceStatus]) -> bool {
         let mut others = statuses.iter().filter(|status| {
             status.progress != DeployProgress::Excluded && !self.services.contains(&status.service)
@@ -71,7 +72,8 @@ impl AlreadyFailing {
         isolated
     }
 
-    /// Notes the failure of an isolated step. Returns `false` for the step of any other service.
+    /// Records that a step of an already failing service has failed again. Returns `false` if the
+    /// step belongs to any other service.
     pub fn record_isolated_failure(&mut self, step: &RunStep) -> bool {
         let Some(service) = step_services(step).find(|name| self.services.contains(*name)) else {
             return false;
@@ -80,8 +82,8 @@ impl AlreadyFailing {
         true
     }
 
-    /// Whether a step is skipped because a service was given up. As after any failure, nothing is
-    /// removed from then on.
+    /// Whether to skip a step because an already failing service has failed again. That service's
+    /// later steps are skipped, and so are all removals, as after any failure.
     pub fn should_skip(&self, step: &RunStep) -> bool {
         let removes = stages(step).any(|stage| stage.kind == StageKind::Remove);
         (removes && !self.given_up.is_empty())

@@ -33,7 +33,7 @@ pub(super) fn conflict_error(
         PlacementConflict::OtherHost { from, to } => {
             let [old, new] = [from, to].map(|host| &hosts[*host]);
             fixes.push(how_to_move(name, old, new, advice));
-            // Data that was moved before is not a cache.
+            // Suggest that the data may be a mere cache only if it has never been moved before.
             if new.data_state(name) != DataState::HandedOver {
                 fixes.push(format!("if {name} only keeps a cache, {disposable}"));
             }
@@ -48,7 +48,7 @@ pub(super) fn conflict_error(
                  once, which keeps all volumes",
                 advice.force_flag()
             ));
-            // This tells the user which copy may be left over.
+            // Mark the hosts that do not run the service, since their copy may be a leftover.
             let holders = format_list(holders.iter().map(|host| {
                 let host = &hosts[*host];
                 let mark = if contains_name(&host.description.services, name) {
@@ -94,7 +94,7 @@ pub(super) fn conflict_error(
     )
 }
 
-/// The copies of a service's data, if it has several.
+/// Details for the error about a service that has copies of its data on several hosts.
 #[derive(Default)]
 struct DataCopies<'a> {
     /// The size and last write time of each copy. Only root can measure volumes.

@@ -91,8 +91,9 @@ fn apply_data_rule(
     moves
 }
 
-/// Reports data that may be left in an unknown project directory. Only containers reveal where
-/// plain Compose ran, so without any, its data would be left behind.
+/// Fails if data may have been left in a project directory whose location is unknown. Only
+/// containers reveal where plain Compose ran. If there are none, the deploy could start in a new
+/// directory without that data.
 fn check_lost_directory(mounts: &Mounts<'_>) -> Option<FailedCheck> {
     let hosts = mounts.hosts;
     if hosts

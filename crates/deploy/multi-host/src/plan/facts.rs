@@ -1,4 +1,4 @@
-//! The input of the planner.
+//! The input of the planner: the options of `sidecar up`, and what each host has reported.
 
 use compose::{
     options::{DeployOptions, Stage},
@@ -21,8 +21,8 @@ pub struct UpOptions {
     pub replace_secrets: bool,
     /// The Git commit of the checkout.
     pub commit: Option<String>,
-    /// `sidecar up` with the arguments that select the project, its hosts, its services and their
-    /// images.
+    /// The `sidecar up` command line to use in suggestions. It has only the arguments that select
+    /// the project, its hosts, its services and their images.
     pub command: String,
     pub deploy: DeployOptions,
 }
@@ -76,7 +76,8 @@ impl Host {
         })
     }
 
-    /// Returns an error that names a command or option if the host still runs 0.6.0.
+    /// Returns an error if the host still runs version 0.6.0. `feature` is the command or option
+    /// that needs a later version.
     pub fn require_v0_7(&self, feature: &str) -> Option<Problem> {
         (self.description.revision < ProtocolRevision::V0_7).then(|| {
             Problem::failed(

@@ -16,7 +16,8 @@ use crate::messages::{Access, DataMount, HostFiles, MountInput};
 
 const PROBLEM_CATEGORY: &str = "files";
 
-/// A copy between hosts for which no service has to stop. Hosts are identified by index.
+/// A planned copy of files that a service only reads, so that no service has to stop for it. Hosts
+/// are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InputCopy {
     pub from: usize,
@@ -38,7 +39,7 @@ struct InputPair<'a> {
 
 enum InputAction {
     Copy,
-    /// The service may write to the file, so it stops first.
+    /// The files are moved while the service is stopped, because it may write to them.
     Move,
     Warning(&'static str),
 }
@@ -53,8 +54,8 @@ pub(crate) fn find_origin<'a>(
     let all = hosts.iter().enumerate().filter(|(from, _)| *from != to);
     let mut all =
         all.flat_map(|(from, host)| host.report.inputs.iter().map(move |old| (from, old)));
-    // A host cannot tell its own files in a volume from those of the image, so an existing copy is
-    // always compared.
+    // In a volume, a host cannot tell its own files from those that the image provided. So if the
+    // new host already has the volume, always compare the two copies.
     let has_volume = new.mount.is_volume() && matches!(new.host_files, HostFiles::Some(_));
     all.find(|(_, old)| {
         old.is_in_use
@@ -99,8 +100,8 @@ pub(super) fn plan(
             let Some((from, old)) = find_origin(hosts, to, new) else {
                 continue;
             };
-            // A service with `data: false` brings no files to this host, so the reader still needs
-            // a copy.
+            // Ignore a writer with `data: false`. Its files do not move to this host with it, so
+            // the service that reads them still needs a copy.
             let is_disposable =
                 |writer: &str| host.will_run(writer) && host.data_state(writer) == DataState::None;
             let writer = writers
@@ -119,7 +120,7 @@ pub(super) fn plan(
             let has_local_writer = writer.is_some_and(|writer| host.will_run(writer));
             match pair.required_action(storage) {
                 None => {}
-                // A move takes every writable file of its services along.
+                // No separate copy is needed: moving a service includes all its writable files.
                 Some(_) if is_moving && old.access == Access::Config => {}
                 Some(InputAction::Move) if options.deploy.move_data => {
                     moves::add_move(moves, hosts, name, from, to);
@@ -143,8 +144,8 @@ pub(super) fn plan(
     copies
 }
 
-/// Warns if a reader is already running on the new host: its container keeps the directory that it
-/// mounted, even after a move replaces it.
+/// Warns if a service that reads moved data is already running on the new host. Its container keeps
+/// seeing the directory that it mounted, even after the move replaces that directory.
 fn running_reader_warning(host: &Host, input: &MountInput) -> Option<Problem> {
     let name = &input.mount.service;
     let is_running = host
@@ -197,7 +198,8 @@ impl InputPair<'_> {
         let is_handed_over = !runs(&self.hosts[self.from])
             && self.hosts.iter().filter(|host| runs(host)).count() == 1;
         let may_move = old.access == Access::Config && is_handed_over && !new.is_in_use;
-        // Secrets that only the hosts have are compared in every run.
+        // Skip secrets that only the hosts have, because a separate check compares them in every
+        // run.
         let mut secrets = self.hosts[self.to].report.own_files.iter();
         if secrets.any(|file| Some(&file.path) == new.project_path.as_ref()) {
             return None;
@@ -330,7 +332,7 @@ pub(crate) fn check_copies(
     storage: &mut dyn Storage,
 ) -> Result<Vec<Problem>, Error> {
     let (mut open, mut errors) = (std::mem::take(copies), Vec::new());
-    // A directory comes before the mounts inside it.
+    // Sort by path, so that a directory is handled before the mounts inside it.
     open.sort_by_key(|copy| copy.transfer.source.source.clone());
     for mut copy in open {
         let (

@@ -1,4 +1,5 @@
-//! Plans how the listed hosts form one cluster. Only a host without peers joins.
+//! Plans how the hosts in `sidecar.yaml` form one cluster. A host joins only if it is not yet in a
+//! cluster with other members.
 
 use problem::Problem;
 

@@ -20,7 +20,8 @@ pub(super) struct Mounts<'a> {
     classes: BTreeMap<(usize, &'a str), MountClass>,
 }
 
-/// What the data mounts of a service are on one host.
+/// How a service's data mounts on one host are classified, after comparing the reports of all
+/// hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MountClass {
     /// The host's own classification is correct.
@@ -71,7 +72,8 @@ impl<'a> Mounts<'a> {
         }
     }
 
-    /// The failed checks of a host, without those about data that does not exist.
+    /// Returns a host's failed checks, except those caused by mistaking a missing configuration
+    /// file for a data directory.
     pub(super) fn failed_checks(&self, host: usize) -> impl Iterator<Item = &FailedCheck> {
         let reported = self.hosts[host].report.failed_checks.iter();
         reported.filter(move |check| {
@@ -99,7 +101,8 @@ impl<'a> Mounts<'a> {
     }
 }
 
-/// Whether a host runs a service without data, and has a file for one of its writable mounts.
+/// Whether a host runs the service with no data, but with its own configuration file in a writable
+/// mount.
 fn has_only_config(host: &Host, name: &str) -> bool {
     host.data_state(name) == DataState::None
         && host.report.inputs.iter().any(|input| {
@@ -110,7 +113,8 @@ fn has_only_config(host: &Host, name: &str) -> bool {
         })
 }
 
-/// Whether all data that a host has for a service is shared with the one host that runs it.
+/// Whether `host` only appears to have a copy of a service's data: each of its mounts is empty, or
+/// is storage shared with the one host that runs the service.
 fn shares_storage_with_home(
     hosts: &[Host],
     host: usize,
@@ -150,7 +154,8 @@ pub(super) fn services_writing_to<'a>(hosts: &'a [Host], input: &MountInput) -> 
                 .data_mounts(name)
                 .iter()
                 .any(|mount| mount.target == outer.mount.target);
-            // A service that mounts the whole project has no use for the files of the others.
+            // A service that mounts the whole project directory does not count as a writer of the
+            // other services' files.
             let is_project =
                 Path::new(&host.description.directory).starts_with(&outer.mount.source);
             let is_around = match (&outer.project_path, &input.project_path) {

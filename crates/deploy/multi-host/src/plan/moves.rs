@@ -12,8 +12,8 @@ use problem::{Error, Problem, shell_quote};
 use super::facts::Host;
 use crate::messages::{DataMount, DiskUsage, MountDigest};
 
-/// Services whose data goes from one host to another. They share files or a namespace, so they stop
-/// together.
+/// A planned move of some services and their data from one host to another. The services share
+/// files or a namespace, so they stop together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Move {
     pub from: usize,
@@ -27,7 +27,7 @@ pub struct Move {
     pub is_reversible: bool,
 }
 
-/// The copy of one volume, directory or file.
+/// The planned copy of one volume, directory or file from one host to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transfer {
     pub source: DataMount,
@@ -127,7 +127,7 @@ pub fn check_moves(
             .iter()
             .flat_map(|name| old.data_mounts(name))
             .collect();
-        // A directory comes before the mounts inside it.
+        // Sort by path, so that a directory is handled before the mounts inside it.
         sources.sort_by_key(|mount| &mount.source);
         for mount in sources {
             preflight.add_transfer(planned, mount)?;
@@ -322,8 +322,8 @@ pub(super) fn matching_mount_on_host<'a>(
     })
 }
 
-/// Warns of services that would get another image under the same tag, which may reject or upgrade
-/// their data.
+/// Warns if the same image tag means a different image on the new host. That version may reject the
+/// moved data, or upgrade its format.
 pub fn image_warnings(planned: &Move, hosts: &[Host]) -> Vec<Problem> {
     let (from, to) = (&hosts[planned.from], &hosts[planned.to]);
     let warning = |name: &String| {

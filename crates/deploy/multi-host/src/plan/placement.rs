@@ -157,7 +157,8 @@ pub fn check_hosts_have_same_files(hosts: &[Host]) -> Vec<Problem> {
             )));
         }
         for own @ HostFile { path, .. } in &host.report.own_files {
-            // Compose reports a missing file unless it is optional.
+            // Compose itself reports a missing required file, so this check matters for optional
+            // ones.
             let lacks = |other: &&Host| {
                 !other.placement.is_empty()
                     && other
@@ -206,7 +207,7 @@ pub fn check_hosts_have_same_files(hosts: &[Host]) -> Vec<Problem> {
     problems
 }
 
-/// Reports the members that run the project, and that this run does not reach.
+/// Warns about cluster members that run the project but are not part of this run.
 pub fn unlisted_hosts_warning(hosts: &[Host], project: &str) -> Option<Problem> {
     let mut names = Vec::new();
     for name in hosts.iter().flat_map(|host| &host.report.other_hosts) {

@@ -1,4 +1,5 @@
-//! The moves that a failed step rolls back, and the placement of their hosts afterwards.
+//! Decides which data moves to roll back after a failed step, and which services their hosts run
+//! afterwards.
 
 use std::collections::BTreeSet;
 

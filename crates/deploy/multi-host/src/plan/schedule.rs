@@ -117,7 +117,7 @@ pub fn schedule_steps(hosts: &[Host], moves: &[Move], options: &UpOptions) -> Ve
 pub fn teardown_order(hosts: &[Host]) -> Vec<Vec<String>> {
     let services = || hosts.iter().flat_map(|host| &host.teardown.dependencies);
     let graph = dependency_graph(services());
-    // Nothing depends on an orphan.
+    // Orphans (services no longer in the Compose file) stop first, since nothing depends on them.
     let is_orphan = |name: &str| services().all(|service| service.name != name);
     let stops_before = |caller: &str, callee: &str| {
         graph.starts_after(caller, callee) || (is_orphan(caller) && !is_orphan(callee))
@@ -274,8 +274,8 @@ impl<'a> Scheduler<'a> {
         self.active_moves.clear();
     }
 
-    /// Removes the tasks that start a service which runs nowhere yet, and schedules them. Tasks
-    /// that wait for a move stay.
+    /// Takes from `tasks` those that start a service which runs on no host yet, and schedules them
+    /// as one step. Tasks that wait for a move are left in `tasks`.
     fn add_first_starts(&mut self, tasks: &mut Vec<Assignment<'a>>) {
         let starts: Vec<_> = tasks
             .extract_if(.., |task| {

@@ -30,7 +30,8 @@ pub(crate) fn check(
                         .fix("set it, or remove it from `environment` in sidecar.yaml"),
                 )
             }
-            // CI systems turn a missing secret into an empty value.
+            // Warn about a value that has become empty, because CI systems turn a missing secret
+            // into an empty string.
             (Some(""), _)
                 if hosts
                     .iter()
@@ -99,8 +100,8 @@ fn stored_value_mismatch(name: &str, holder: &Host, hosts: &[Host]) -> Option<Pr
     )
 }
 
-/// Warns if an unset variable selects a file. Stored values never leave the hosts, so this machine
-/// cannot tell which file that is.
+/// Warns if a variable that is unset in this shell appears in a file's path. The hosts use their
+/// stored value and never send it back, so this machine cannot tell which file is meant.
 fn unknown_path_warning(name: &str, references: &ComposeReferences) -> Option<Problem> {
     let what = format!(
         "{name} selects an env file or secret, but is not set in this shell, so changes to that \

@@ -1,7 +1,7 @@
-//! The commands that return to an earlier deploy.
+//! Builds the commands with which the user can return to an earlier deploy.
 //!
-//! Hosts reuse the newest value of an unset variable. So if a variable selects an image, checking
-//! out an earlier commit does not roll that image back.
+//! If a variable is unset, the hosts reuse its most recent value. So if a variable selects an
+//! image, checking out an earlier commit does not roll that image back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -132,7 +132,7 @@ impl<'a> VersionInputs<'a> {
                 stale.push((name, value));
             }
         }
-        // A build uses the checked-out code, whatever the tag is.
+        // Skip images that this run builds: they get the checked-out code, whatever their tag is.
         let is_built = |service: &Service| {
             !self.options.deploy.no_build
                 && self
@@ -179,8 +179,8 @@ impl<'a> VersionInputs<'a> {
         Some(problem.run(self.rollback_command(wanted)))
     }
 
-    /// The value with which this commit was last deployed, or [`UNKNOWN_VALUE_PLACEHOLDER`] if only
-    /// a later commit has one.
+    /// Returns the value that `variable` had when this commit was last deployed. Returns
+    /// [`UNKNOWN_VALUE_PLACEHOLDER`] if the hosts have values only from later commits.
     fn value_of_this_commit(&self, variable: &str) -> Option<&'a str> {
         let commit = strip_dirty_suffix(self.options.commit.as_ref()?);
         let own = self.past_deploys().filter(|deploy| {
@@ -191,7 +191,8 @@ impl<'a> VersionInputs<'a> {
         if let Some(value) = latest.and_then(|deploy| deploy.image_variables.get(variable)) {
             return Some(value);
         }
-        // A host that was added later may have recorded the same value under a later commit.
+        // Require all hosts to have the value from a later commit. A single one proves nothing,
+        // since a host that was added later may have recorded an older value under a later commit.
         let sources = BTreeSet::from_iter(
             self.hosts
                 .iter()

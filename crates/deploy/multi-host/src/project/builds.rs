@@ -28,8 +28,8 @@ impl BuildSpec {
     }
 }
 
-/// Returns the part of a pattern before its first wildcard. `package*.json` gives `None`, since it
-/// does not mean the whole context.
+/// Returns the project path of a pattern's components before the first wildcard. Returns `None` for
+/// a pattern such as `package*.json`, which would otherwise yield the whole build context.
 pub(super) fn path_before_wildcard(context: &str, pattern: &str) -> Option<String> {
     let fixed = pattern
         .split('/')
@@ -39,7 +39,7 @@ pub(super) fn path_before_wildcard(context: &str, pattern: &str) -> Option<Strin
         .filter(|path| fixed == pattern || path != context)
 }
 
-/// The arguments of an instruction that name files of the context.
+/// Returns the source paths of a Dockerfile instruction that copies from the build context.
 fn copy_sources(line: &str) -> Vec<&str> {
     let mut args = line
         .split([' ', '\t', '[', ']', '"', ','])

@@ -302,8 +302,9 @@ impl Checkout {
             && !self.tracked.contains(path)
     }
 
-    /// Whether a file is sidecar's own, and so never uploaded. sidecar.yaml would change the built
-    /// images with every move, and an override file belongs to this machine, as a host or guest.
+    /// Whether a file is `sidecar.yaml` or a generated override file. Neither is ever uploaded.
+    /// `sidecar.yaml` would end up in the build context, so that every move of a service changed
+    /// the images. An override file only applies to the machine on which it was generated.
     pub(super) fn is_sidecar_file(&self, path: &str) -> bool {
         let is_override = || {
             fs::read_to_string(self.root.join(path))
@@ -344,7 +345,8 @@ impl Checkout {
             .iter()
             .all(|file| file != path && is_placeholder(Path::new(file)))
         {
-            // Images are built only from the sent files.
+            // Images are built only from uploaded files. So do not suggest keeping the hosts' files
+            // if a build may need this path.
             let may_be_built_in = self
                 .references
                 .builds

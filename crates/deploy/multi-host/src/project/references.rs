@@ -41,7 +41,7 @@ pub struct ComposeReferences {
     pub name_source: NameSource,
     /// The directory of the first Compose file.
     pub base: String,
-    /// The services outside of profiles, without jobs.
+    /// The services that have no profile and are not jobs.
     pub services: Vec<String>,
     /// Variables that the files use, and whose current value exists only in this shell.
     pub shell_variables: BTreeSet<String>,
@@ -294,7 +294,8 @@ impl ComposeFileReader<'_> {
         document["name"].as_str().map(str::to_owned)
     }
 
-    /// Merges the top-level `volumes` of all files. Their names may contain that of the project.
+    /// Merges the top-level `volumes` of all Compose files. `project` is needed because a volume's
+    /// name may use `${COMPOSE_PROJECT_NAME}`.
     fn merge_volumes(&mut self, project: &str) {
         self.scope
             .forwarded
@@ -309,7 +310,7 @@ impl ComposeFileReader<'_> {
                 declared.is_external =
                     *external != false && text.as_deref().and_then(parse_bool) != Some(false);
             }
-            // Older files have the name below `external`.
+            // Older Compose files give the name as `external.name`.
             if let Some(name) = yaml::scalar_to_string(&volume["name"])
                 .or_else(|| yaml::scalar_to_string(&external["name"]))
             {
@@ -335,7 +336,8 @@ impl ComposeFileReader<'_> {
         }
     }
 
-    /// Keeps the forwarded variables, and adds the services that inherit their images.
+    /// Finishes `image_variables`: drops the variables that are not forwarded, and adds the
+    /// services that inherit their image through `extends`.
     fn complete_image_variables(&mut self, settings: &Settings) {
         let variables = &mut self.found.image_variables;
         variables.retain(|name, _| settings.environment.contains(name));

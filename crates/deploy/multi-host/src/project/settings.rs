@@ -20,7 +20,8 @@ const TOP_LEVEL_KEYS: [&str; 9] = [
     "include",
     "exclude",
 ];
-/// The keys of a service, each with its label and the values for `false` and `true`.
+/// The per-service keys in `sidecar.yaml`, each with the container label that it sets, and the
+/// label's values for `false` and `true`.
 const SERVICE_KEY_LABELS: [(&str, &str, [&str; 2]); 4] = [
     ("http", "ProxyMode", ["tcp", "http"]),
     ("ingress", "SidecarIngress", ["false", "true"]),

@@ -64,7 +64,7 @@ impl Checkout {
             Ok(rest) => env::home_dir()?.join(rest),
             Err(_) => self.root.join(source),
         };
-        // Collecting drops a trailing slash.
+        // Collecting the path's components drops a trailing slash.
         Some(LocalSource {
             display_name: source.to_owned(),
             path: path.components().collect(),
@@ -119,8 +119,8 @@ impl Checkout {
                 .any(|name| file.ends_with(name))
     }
 
-    /// The paths that the Dockerfile of a service copies from this checkout, but not from the sent
-    /// files.
+    /// Returns the paths that a service's Dockerfile would copy in a local build, but that are not
+    /// uploaded.
     pub(crate) fn unsent_for_build(&self, service: &str, manifest: &Manifest) -> Vec<String> {
         let mut builds = self.references.builds.iter();
         let Some(build) =
@@ -157,7 +157,8 @@ impl Checkout {
                 && !is_mounted
                 && !self.is_sidecar_file(path)
         });
-        // Unlike Docker, Git does not look into an ignored directory for exceptions.
+        // Handle the `!` patterns here, because Git, unlike Docker, does not apply them inside an
+        // ignored directory.
         let patterns = fs::read_to_string(self.root.join(&build.context).join(ignore_file))
             .unwrap_or_default();
         let exceptions = patterns.lines().filter_map(|line| {

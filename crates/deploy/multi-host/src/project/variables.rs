@@ -8,10 +8,11 @@ use compose::files::names::env_file_value;
 /// Maximum depth of variables that refer to other variables.
 const INTERPOLATION_DEPTH_MAX: usize = 8;
 
-/// The values that Compose will have on the hosts.
+/// The variables that Compose will see on the hosts, for interpolating strings as it would.
 #[derive(Default)]
 pub(super) struct VariableScope {
-    /// The values of this shell that `environment` in sidecar.yaml forwards.
+    /// The variables that are forwarded from this shell, as listed under `environment` in
+    /// sidecar.yaml, with their values.
     pub(super) forwarded: BTreeMap<String, String>,
     /// The text of the env files.
     pub(super) env_files: String,

@@ -73,12 +73,13 @@ fn to_syntax_error(error: &yaml_serde::Error, source: &str) -> SyntaxError {
     let text = if content.trim_start_matches([' ', '-']).starts_with('\t') {
         "YAML does not allow tabs for indentation; indent with spaces".to_owned()
     } else if let Some((_, rest)) = message.split_once("duplicate entry with key ") {
-        // The parser reports the start of the mapping.
+        // Omit the line number: the parser reports the start of the mapping, not the duplicate key.
         line = None;
         let key = rest.split(" at line ").next().unwrap_or(rest);
         format!("the key {key} appears twice; merge the two entries")
     } else if let Some((_, mistake)) = ERROR_HINTS.iter().find(|(part, _)| message.contains(part)) {
-        // The parser notices an unclosed item only later, and names its start last.
+        // The parser notices an unclosed quote or bracket only on a later line. The last line
+        // number in its message is where the item starts.
         if !message.contains("while parsing a block") {
             line = last_line_number(&message).or(line);
         }

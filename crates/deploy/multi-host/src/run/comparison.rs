@@ -25,7 +25,7 @@ const PROBLEM_CATEGORY: &str = "files";
 const OUTSIDE_PROJECT_ADVICE: &str = "files outside the directory of sidecar.yaml are never uploaded; move them into the project, \
      or use an absolute path if they belong to the host";
 
-/// The comparison of the mounts on the hosts with the user's machine.
+/// Compares the mount sources on the hosts with the same paths on the user's machine.
 pub(crate) struct MountComparison<'a> {
     pub(crate) checkout: &'a Checkout,
     pub(crate) manifest: &'a Manifest,
@@ -44,8 +44,8 @@ impl MountComparison<'_> {
                 let is_lacking =
                     !input.is_in_use && !input.is_sent && input.host_files == HostFiles::None;
                 let problem = match find_origin(&hosts.facts, index, input).filter(|_| is_lacking) {
-                    // Another host has these files, so this one either fails the checks or gets a
-                    // copy.
+                    // Another host has these files, so this host either gets a copy or fails the
+                    // checks. Compare the local files with that other host's instead.
                     Some((from, old)) => local.and_then(|local| {
                         self.unsent_files_warning(
                             &mut hosts.sessions[from],
@@ -78,8 +78,8 @@ impl MountComparison<'_> {
         failed
     }
 
-    /// Compares the env files outside the project. Compose reads them on the host, so they are in
-    /// no report.
+    /// Compares the env files outside the project with those on a host. Only Compose reads them, so
+    /// the host's report does not list them as mounts.
     fn compare_outside_env_files(&self, session: &mut Session) -> Vec<Problem> {
         let binds = self.checkout.references.binds.iter();
         let outside = binds.filter(|bind| bind.target.is_empty() && bind.source.starts_with(".."));
@@ -99,7 +99,9 @@ impl MountComparison<'_> {
         warnings.collect()
     }
 
-    /// Whether the local source is a file or has files, so that an empty directory would not do.
+    /// Whether the service needs this mount's files: on the user's machine the source is a file or
+    /// a non-empty directory other than a data directory. An empty directory on the host could not
+    /// replace it.
     fn is_required(&self, input: &MountInput, local: Option<&LocalSource>) -> bool {
         local.is_some_and(
             |LocalSource {
@@ -199,7 +201,8 @@ impl MountComparison<'_> {
         input: &MountInput,
         local: &LocalSource,
     ) -> Option<Problem> {
-        // Data differs between machines on purpose.
+        // Do not warn about data that a container wrote, which is expected to differ between
+        // machines.
         let is_data = input.access == Access::Data;
         let is_written =
             |other: &MountInput| other.is_written && other.display_name() == input.display_name();
@@ -289,7 +292,7 @@ fn differing_files(
             .map(|file| join_unless_empty(remote, file))
             .collect(),
     );
-    // The next request reports a broken connection.
+    // Ignore errors: if the connection is broken, the next request reports that.
     let ids: Vec<Option<String>> = session.call(&request).unwrap_or_default();
     let differs = |file: &str, id: Option<String>| {
         id.zip(quick_content_id(&join_unless_empty(&local.path, file)))
@@ -313,7 +316,8 @@ fn join_unless_empty(path: &Path, file: &str) -> PathBuf {
     path.join(file).components().collect()
 }
 
-/// Names the files that the builds would get from plain Compose, but not from the sent files.
+/// Warns about files that a local `docker compose build` would use, but that are not uploaded, so
+/// that the builds on the hosts lack them.
 pub(super) fn build_warnings(
     hosts: &[Host],
     checkout: &Checkout,

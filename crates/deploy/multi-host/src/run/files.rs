@@ -129,8 +129,9 @@ pub(super) fn unresolved_conflicts(
     errors
 }
 
-/// Refuses a checkout whose incomplete submodules would delete files on a host, or give it LFS
-/// pointers. A project that has always run without that content gets a warning.
+/// Returns a problem if the checkout lacks the content of submodules. It is an error if the upload
+/// would delete files on a host, or give it Git LFS pointers. If the project has always run without
+/// that content, it is only a warning.
 pub(super) fn incomplete_submodules(
     hosts: &[Host],
     checkout: &Checkout,
@@ -162,7 +163,8 @@ pub(super) fn incomplete_submodules(
     }))
 }
 
-/// Prints the changes that are not visible in any commit.
+/// Prints, for each host, the changes that the user cannot see in a commit: untracked files,
+/// variables, and the files to delete.
 pub(super) fn print_untracked_changes(hosts: &Hosts, checkout: &Checkout, manifest: &Manifest) {
     for host in &hosts.facts {
         let print = |title: &str, names: &[String], limit| {

@@ -193,7 +193,8 @@ impl Hosts {
         for (_, session) in order {
             session.call::<bool>(&Request::Lock).map_err(with_host)?;
         }
-        // Even without a wait, another run may have finished since the login.
+        // Describe the hosts again. Another run may have changed them since the login, even if this
+        // run did not have to wait for a lock.
         self.refresh_descriptions();
         Ok(())
     }

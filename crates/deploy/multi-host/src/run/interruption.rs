@@ -37,8 +37,8 @@ impl Interruption {
         effect.unwrap_or_else(|| "stopping, with nothing to roll back".to_owned())
     }
 
-    /// Closes the input of all hosts. They still print their rollback, and respond to the last
-    /// request.
+    /// Interrupts the run by closing the input of every host's session. The hosts still print their
+    /// rollback, and respond to the last request.
     pub fn request(&self) {
         let mut state = lock(&self.0);
         state.is_requested = true;

@@ -6,8 +6,8 @@ use crate::{
     plan::Host,
 };
 
-/// Number of consecutive idle responses after which following stops. They span the gap of a
-/// `docker restart`.
+/// Following stops after this many consecutive responses in which no host expects more output.
+/// Waiting for several bridges the gap during a `docker restart`.
 const IDLE_RESPONSES_MAX: usize = 4;
 
 pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {

@@ -48,7 +48,8 @@ impl<'a> ProgressMeter<'a> {
         if self.reported.unwrap_or(self.began).elapsed() < interval {
             return;
         }
-        // An archive can be larger than its files.
+        // The bytes sent may exceed the expected total, because an archive is larger than its
+        // files.
         let total = self.done.max(self.total).max(1);
         let millis = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
         let (percent, rate) = (

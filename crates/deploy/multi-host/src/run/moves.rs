@@ -90,7 +90,7 @@ pub(super) fn copy_input(hosts: &mut Hosts, planned: &InputCopy) -> Result<(), E
         .expect("a copy has two hosts");
     let (transfer, began) = (&planned.transfer, Instant::now());
     let outcome = copy_between_hosts(from, to, transfer, hosts.reporter);
-    // Either host may be in the middle of a stream.
+    // On failure, close both sessions, since either may be in the middle of a stream.
     outcome.inspect_err(|_| [&from, &to].iter().for_each(|session| session.close()))?;
     let action = format!(
         "{}: {}",
@@ -204,7 +204,7 @@ pub(super) fn roll_back(
 }
 
 /// Rolls back one move, and returns the services that need a new container on the old host. The
-/// error completes a sentence about the move.
+/// error is the end of a sentence about the move, for a message to the user.
 fn revert_move(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
     if !planned.is_reversible {
         return Err("was not rolled back".to_owned());

@@ -106,8 +106,8 @@ pub(super) fn run_all(
         problems.extend(unlisted.clone());
     }
     if options.deploy.force && options.deploy.move_data && unlisted.is_some() {
-        // A 0.6.0 host cannot be checked again after it joins, and would apply `--force` to data
-        // that it only learns of then.
+        // A host with version 0.6.0 cannot be checked again after it joins. It would apply
+        // `--force` to data on other members that it only learns about by joining.
         for host in joining.joiners.iter().filter_map(|host| facts.get(*host)) {
             problems.extend(host.require_v0_7("joining with both --force and --move-data"));
         }

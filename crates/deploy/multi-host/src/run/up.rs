@@ -51,7 +51,8 @@ pub fn prepare(
         build_warnings,
     } = preflight::run_all(hosts, checkout, options)?;
     hosts.call_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
-    // Repeat the warning, which the build output has scrolled off the screen.
+    // Attach the warning about missing build files to each build error, because the build output
+    // has scrolled the warning off the screen.
     if let Some(warning) = build_warnings.first() {
         for error in hosts
             .problems
@@ -109,7 +110,8 @@ fn show_notes(hosts: &Hosts) {
     }
 }
 
-/// Joins the hosts to one cluster. The steps may change with what the new members learn.
+/// Joins the hosts into one cluster. Then plans the steps again, because the new members now know
+/// the cluster's services and data.
 pub fn join(
     hosts: &mut Hosts,
     RunPlan { joining, steps, .. }: &mut RunPlan,
@@ -119,7 +121,7 @@ pub fn join(
     let Some(inviter) = joining.inviter else {
         return Ok(());
     };
-    // A single host needs an invitation too, which gives it a key.
+    // Create an invitation even if no host joins, because that gives a lone host its cluster key.
     for number in 0..joining.joiners.len().max(1) {
         let line = hosts.sessions[inviter]
             .call(&Request::Invite)
@@ -141,9 +143,10 @@ pub fn join(
     Ok(())
 }
 
-/// Runs the steps, and checks their result. If one fails, its host rolls it back, and this function
-/// rolls back the unconfirmed moves. The failure of a service that was already failing is returned
-/// only after the steps of the others.
+/// Runs the steps, and checks their result. If a step fails, its host rolls it back, and this
+/// function rolls back the data moves whose services have not passed their health checks. If the
+/// service was already failing before the deploy, the other services' steps still run, and the
+/// error is returned afterwards.
 pub fn run(
     hosts: &mut Hosts,
     RunPlan {
@@ -205,7 +208,7 @@ fn run_steps(
         let Err(error) = checked.and_then(|()| run_step(hosts, step, options)) else {
             continue;
         };
-        // The command returns one error, and prints the others.
+        // Only one error can be returned, so print the earlier one now.
         if let Some(earlier) = deferred.take() {
             (hosts.reporter.problem)(*earlier.problem);
         }

@@ -11,7 +11,8 @@ use super::{
     machine::{MemberAgent, SessionContext},
 };
 
-/// Stops the services, unless clients may have changed their data. Returns whether it did.
+/// Stops the services that have just moved here, unless clients may have changed their data.
+/// Returns whether it stopped them.
 pub(super) async fn abort_move(
     machine: &SessionContext<impl MemberAgent>,
     deployment: &mut Deployment,
@@ -24,7 +25,8 @@ pub(super) async fn abort_move(
         .collect();
     let mut new = machine.containers(names).await?;
     let may_have_writes = async || {
-        // A running server may hold acknowledged writes in memory.
+        // Unchanged files prove that nothing was written only after the server has exited, since a
+        // running one may hold acknowledged writes in memory.
         let has_exited = !new.iter().any(LocalContainer::is_up);
         if has_exited && !received.is_empty() && received.iter().all(|copy| copy.is_unchanged()) {
             return false;
@@ -44,7 +46,7 @@ pub(super) async fn abort_move(
         return Ok(false);
     }
     containers::stop(&machine.docker, &new).await?;
-    // The first client may have arrived just before the stop.
+    // Check again, since the first client may have connected just before the stop.
     if may_have_writes().await {
         new.retain(|container| container.is_running);
         containers::start(&machine.docker, &new).await?;

@@ -29,7 +29,8 @@ impl<'a> Backup<'a> {
         };
         let name = format!("{}.backup-{last_write}", base.display());
         let mut path = PathBuf::from(&name);
-        // Copies preserve file times, so several backups may have the same last write time.
+        // Add a number if the name is taken. Copies preserve file times, so several backups may
+        // have the same last write time.
         let mut number = 1;
         while path.symlink_metadata().is_ok() {
             number += 1;
@@ -82,7 +83,7 @@ impl<'a> Backup<'a> {
         } else if device_id(self.original) == self.original.parent().and_then(device_id) {
             format!("{sudo}mv -T {original} {backup} && {sudo}mkdir {original}")
         } else {
-            // A mount point cannot be renamed.
+            // The directory is a mount point, which cannot be renamed, so move its entries instead.
             format!(
                 "{sudo}mkdir {backup} && {sudo}find {original} -mindepth 1 -maxdepth 1 -exec mv -t \
                  {backup} {{}} +"

@@ -12,7 +12,8 @@ use sys::subprocess::program_output::run_blocking;
 
 use crate::transport::Inbox;
 
-/// Runs `sidecar join`. The join line goes to stdin, where no other user can see it.
+/// Runs `sidecar join`. The secret invitation `line` is passed on stdin, where no other user can
+/// see it.
 pub(super) fn run_join(sidecar: &mut Command, line: &str, console: Console) -> io::Result<()> {
     let messages = run_blocking(sidecar.arg("join"), line)?.stderr;
     String::from_utf8_lossy(&messages)

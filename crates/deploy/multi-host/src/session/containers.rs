@@ -27,7 +27,7 @@ pub(super) async fn stop(
             .stop(id)
             .await
             .context(format!("cannot stop {name}"))?;
-        // A container of `docker compose run --rm` is gone by now.
+        // Ignore errors: a container of `docker compose run --rm` is removed as soon as it stops.
         let stopped = docker.inspect_raw(id).await.unwrap_or_default();
         let is_intended = matches!(
             stopped["Config"]["StopSignal"].as_str(),
@@ -75,17 +75,18 @@ pub(super) fn has_meaningful_health_check(container: &LocalContainer) -> bool {
             })
 }
 
-/// Whether the container accepts connections that no proxy counts, as on a published port.
+/// Whether the container accepts connections that bypass the proxy, as on a published port. Such
+/// calls appear in no call count.
 pub(super) fn accepts_unproxied_connections(container: &LocalContainer) -> bool {
     let is_reachable =
         !container.published.is_empty() || container.is_direct || container.has_host_network;
-    // A move runs as root, which sees the sockets of every running container.
+    // The sockets are always visible here, because a session that moves data runs as root.
     let listens = engine::listening_sockets(container)
         .is_some_and(|sockets| sockets.iter().any(|socket| !socket.ip().is_loopback()));
     container.is_up() && is_reachable && listens
 }
 
-/// The services that leave this host, each with its container, and those that come to it.
+/// Returns the services that move to or from this host. Those that leave come with their container.
 fn moving_services<'a>(
     plan: &'a Plan<'_>,
 ) -> impl Iterator<Item = (&'a String, Option<&'a LocalContainer>)> {

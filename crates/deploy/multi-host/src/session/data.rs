@@ -1,4 +1,4 @@
-//! The volumes and directories of a move, on the old host and on the new one.
+//! Measures, receives and records the volumes and directories that a move copies between hosts.
 
 use std::{
     io,
@@ -36,7 +36,8 @@ impl ReceivedCopy {
         fingerprint(&self.path).is_ok_and(|present| present == self.fingerprint)
     }
 
-    /// Records the copy of a rolled-back move, once its containers have stopped.
+    /// Records the state of this copy after its move was rolled back. Call this only once the
+    /// containers that mount it have stopped.
     pub(super) fn record_rollback(&self, deployment: &mut Deployment) -> io::Result<()> {
         let fingerprint = fingerprint(&self.path).unwrap_or_default();
         let is_changed = fingerprint != self.fingerprint;
@@ -147,8 +148,8 @@ pub(super) async fn receive_copy(
     })
 }
 
-/// Records that a later move may replace these files, provided that they are unchanged. Returns
-/// their fingerprint.
+/// Records that the files at `path` are a copy that no service has used, so a later move may
+/// overwrite them if they are still unchanged. Returns their fingerprint.
 fn record_unused_copy(
     deployment: &mut Deployment,
     mount: &DataMount,

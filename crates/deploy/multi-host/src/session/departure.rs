@@ -30,7 +30,8 @@ struct Departure {
     qualified: String,
     /// The containers that were running.
     containers: Vec<LocalContainer>,
-    /// False for a service that only moves a file, and so has no home in the cluster.
+    /// Whether the service is stateful. False if only a configuration file moves with it; the
+    /// cluster then records no home for it.
     is_stateful: bool,
     home: HomeState,
 }
@@ -127,7 +128,8 @@ impl Departures {
         });
         let gone = gone.map(|container| container.service).collect();
         containers::start(&machine.docker, &old).await?;
-        // The agent does not know the containers of plain Compose.
+        // Wait only for containers with sidecar's labels, since the agent does not know those of
+        // plain Compose.
         for LocalContainer { id, name, .. } in old.iter().filter(|container| container.has_labels) {
             let waited = agent.wait_until_routed(id, RESTART_TIMEOUT).await?;
             if !matches!(

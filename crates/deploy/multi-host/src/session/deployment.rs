@@ -71,8 +71,8 @@ pub(super) struct Deployment {
     goal: Option<DeployGoal>,
     /// Whether the agent has recorded the desired state.
     pub(super) is_tracked: bool,
-    /// Whether the laptop has asked for the history, which means that it will report success
-    /// itself.
+    /// Whether the laptop has requested the image history. A laptop that does so also sends
+    /// `RecordSuccess` at the end of the deploy.
     is_history_requested: bool,
     rollout_mark: Option<UnixDatagram>,
     secrets: Vec<String>,
@@ -85,7 +85,7 @@ impl Deployment {
         manifest: Manifest,
         inbox: &Inbox,
     ) -> Result<Self, Error> {
-        // Hosts may share their home directories.
+        // Include a hash of the host's name, because hosts may share a home directory, as with NFS.
         let name = format!(
             ".sidecar-up-{}-{:x}",
             opening.project,
@@ -152,7 +152,8 @@ impl Deployment {
             .map(|service| &*service.name)
             .collect();
         let running: Vec<_> = host.services.iter().map(String::as_str).collect();
-        // The second check, after a join, changes nothing about the files.
+        // Plan the file changes only in the first preflight check. A repeated check, after the host
+        // has joined the cluster, does not affect them.
         if self.services.is_empty() {
             report.conflicts = self.upload.plan_changes(&report.mounts, &chosen, &running);
         }
@@ -337,8 +338,8 @@ impl Deployment {
         Ok(())
     }
 
-    /// Whether the last stage would neither remove a service nor update a stand-in or the override
-    /// file.
+    /// Whether the final stage can be skipped: the preflight checks found nothing to do, and
+    /// neither the host nor the cluster has changed since.
     async fn still_has_nothing_to_do(&self, machine: &SessionContext<impl MemberAgent>) -> bool {
         self.is_settled
             && self.observation.is_some()
@@ -402,7 +403,7 @@ impl Drop for Deployment {
 fn spawn_deploy_child(directory: &Path, scratch: Option<&Path>) -> io::Result<Child> {
     let mut command = Command::new(env::current_exe()?);
     command.arg("deploy-part").args(scratch);
-    // Compose takes its paths from `PWD`, and many projects use that variable.
+    // Set `PWD` too: Compose derives its paths from it, and many Compose files use `${PWD}`.
     command.current_dir(directory).env("PWD", directory);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
 }

@@ -107,7 +107,8 @@ fn summarize_container(container: &docker::Container, all: &[docker::Container])
     }
 }
 
-/// Describes a published port. The host's address is left out if the port is open at all of them.
+/// Formats a published port. The host's IP address is omitted if the port is published on all
+/// addresses.
 fn format_port_binding(port: &docker::PublishedPort) -> Option<String> {
     let public = port.public()?;
     let outer = match port.ip().parse::<IpAddr>() {
@@ -168,8 +169,8 @@ pub(super) fn default_directory(opening: &SessionOptions) -> PathBuf {
         .collect()
 }
 
-/// Fails if the files would go into a parent of the project's directory that may hold other
-/// projects.
+/// Fails if the upload would write into a directory above the project's Compose file that may hold
+/// other projects, such as `/srv`.
 pub(super) async fn check_project_root(
     opening: &SessionOptions,
     host: &HostDescription,
@@ -186,7 +187,8 @@ pub(super) async fn check_project_root(
     let parent = ParentDirectory {
         root,
         base: &opening.base,
-        // The host may have a clone, but no Git that can read it.
+        // If Git is missing or cannot read the repository, a `.git` entry counts as evidence of a
+        // clone.
         is_tracked: git::tracked_files_at(root, &opening.base)
             .map_or_else(|| root.join(".git").exists(), |files| !files.is_empty()),
         mounts: mounts.map(|mount| mount.source.into()).collect(),

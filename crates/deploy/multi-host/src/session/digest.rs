@@ -17,7 +17,7 @@ use ring::digest::{Context, SHA256};
 
 use crate::messages::MountDigest;
 
-/// Maximum number of files that are listed.
+/// Maximum number of files in a mount for which a digest is computed.
 const DIGEST_FILES_MAX: usize = 200_000;
 /// Maximum total size of the files whose contents are compared.
 const DIGEST_CONTENT_BYTES_MAX: u64 = 1 << 30;

@@ -168,8 +168,8 @@ impl HostTeardown {
         }
         let is_default =
             |directory: &String| Path::new(directory).starts_with(default_directory(opening));
-        // Without a placement, other hosts would mistake a kept volume for current data of plain
-        // Compose.
+        // Keep the stored placement while the project has a volume. Without it, other hosts would
+        // mistake that volume for the current data of a project run by plain Compose.
         let has_volume = remaining
             .iter()
             .any(|volume| volume.label(PROJECT_LABEL) == Some(&opening.project));

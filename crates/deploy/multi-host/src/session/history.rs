@@ -77,7 +77,8 @@ pub(super) fn record_success(
     directory.save()
 }
 
-/// Records the deploy of a laptop before version 0.8.0, which names no image variables.
+/// Records a successful deploy for a laptop older than version 0.8.0, which does not say which
+/// variables select images.
 pub(super) fn record_for_legacy_client(upload: &Upload, answers: &OutputCache) -> io::Result<()> {
     let last = upload.directory.record.history.deploys.last();
     let deploy = PastDeploy {

@@ -1,4 +1,4 @@
-//! What this host has for the mounts, secrets and configs of its services.
+//! Inspects the files that this host has for the mounts, secrets and configs of its services.
 
 use std::{
     io,
@@ -28,7 +28,7 @@ use crate::messages::{Access, DataMount, HostFiles, MountInput};
 
 /// Maximum number of entries of a mount that are read.
 const SCANNED_ENTRIES_MAX: usize = 10_000;
-/// Maximum number of files in a mount that is still hashed.
+/// A mount's contents are hashed only if it has at most this many files.
 const HASHED_FILES_MAX: usize = 100;
 
 /// Inspects mounts, using the project directory both before and after the deploy.

@@ -59,7 +59,8 @@ struct Follower {
 struct LogLineFormatter {
     prefix: String,
     shows_times: bool,
-    /// The lines up to this time were printed before the container restarted.
+    /// The timestamp of the last line printed before the container restarted. Lines up to it are
+    /// skipped.
     printed_until: Option<Timestamp>,
     latest: Option<Timestamp>,
 }
@@ -90,7 +91,8 @@ impl LogFollowers {
         Ok(followers)
     }
 
-    /// Follows the containers that have started. Returns whether more lines can come.
+    /// Waits briefly for a Docker event, and starts following the logs of containers that have
+    /// started. Returns whether more log lines can come.
     pub(super) async fn update(&mut self, docker: &DockerClient) -> Result<bool, Error> {
         if let Ok(event) = timeout(EVENT_TIMEOUT, self.events.next()).await {
             if let EventAction::Started(id) = event.context("cannot watch the containers")?.action {

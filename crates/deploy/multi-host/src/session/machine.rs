@@ -28,7 +28,8 @@ pub trait MemberAgent: Cluster {
     /// Records this host's desired state. Returns whether the agent did so; a failure is only
     /// printed.
     async fn begin_deploy(&self, project: &str, goal: DeployGoal) -> bool;
-    /// Reports a later deploy event. The agent also works if it is lost.
+    /// Reports a deploy event after the deploy has begun. Errors are ignored, since the agent
+    /// tolerates a lost event.
     async fn report_deploy_event(&self, project: &str, event: DeployEvent);
     /// Reports the commit of a finished deploy, which is all that an agent with version 0.6.0
     /// records.

@@ -168,8 +168,8 @@ impl SessionState {
             Request::Begin { revision, hosts } => deployment?.begin(machine, revision, hosts).await,
             Request::Release(request) => deployment?.run_stage(machine, request, inbox).await?,
             Request::Finish(request) => deployment?.finish(machine, &request, inbox).await?,
-            // If the agent did not record this deploy's desired state, its record would describe an
-            // earlier deploy.
+            // If the agent did not record this deploy's desired state, return no statuses, because
+            // they would describe an earlier deploy.
             Request::Compare
                 if deployment
                     .as_ref()

@@ -1,5 +1,5 @@
-//! The state outside the project's files that a host's plan depends on. While it is unchanged, so
-//! is the plan.
+//! A snapshot of everything besides the project's files that a host's plan depends on. If two
+//! snapshots are equal, the plan need not be computed again.
 
 use std::collections::BTreeSet;
 

@@ -83,7 +83,8 @@ pub async fn run(
     }
     let mut report = report::from_plan(&plan);
     report.inputs = inspector.inspect_all().await;
-    // Overridden checks and changed file names need a stage to record them.
+    // Newly overridden checks and changed Compose file names must be stored in the placement, so a
+    // stage has to run even if no container changes.
     let has_overrides = !review.failed_checks.is_empty() || plan.previous.files != files;
     let mut failed_checks = review.failed_checks;
     failed_checks.retain(|check| !plan.previous.has_overridden(&check.id));
@@ -131,8 +132,8 @@ pub async fn run(
         .await?;
     let mut changes = inspect::collect_changes(&engine, &release, options).await?;
     let mut outdated = changes.outdated.clone();
-    // Each stage would apply `--recreate` again, so list these containers in `work.restarted`
-    // instead.
+    // Move the containers named by `--recreate` from `outdated` to `work.restarted`. Otherwise
+    // every stage would recreate them again.
     for container in plan
         .containers
         .iter()

@@ -42,7 +42,8 @@ pub(super) fn replace_with_preview(
         .values_mut()
         .zip(viewed.services.into_values())
     {
-        // Keep the roles and labels, which depend on files that only the view has.
+        // Copy the mount roles and labels from the project as read in the view (the mirror with the
+        // uploaded files). They depend on files that are not installed yet.
         for (mount, viewed) in service.volumes.iter_mut().zip(&viewed.volumes) {
             mount.role = viewed.role;
             mount.is_source = viewed.is_source;
@@ -51,7 +52,9 @@ pub(super) fn replace_with_preview(
         service.added_labels = viewed.added_labels;
     }
 
-    // Compose looks for `.env` beside the file. That directory may be a link out of the view.
+    // Write the preview next to the user's Compose file, because Compose looks for `.env` there. If
+    // that directory is a symlink that leaves the scratch directory, use the mirrored project root
+    // instead.
     let beside = Path::new(".")
         .join(&files.directory)
         .canonicalize()

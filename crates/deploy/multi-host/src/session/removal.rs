@@ -261,7 +261,8 @@ impl Removal {
             run_stop_hooks(&self.docker, container, service).await;
         }
         let mut warnings = containers::stop(&self.docker, &containers).await?;
-        // A full disk must not keep the user from taking a project down.
+        // Defer any error from saving: a full disk must not keep the user from taking a project
+        // down.
         let mut errors = Vec::from_iter(self.save_containers(names).await.err());
         for container in &containers {
             if self.kept.contains(&container.name) {

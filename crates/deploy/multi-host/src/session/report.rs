@@ -105,8 +105,8 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: DataState) -> Vec<messages::Da
             ))
         }));
     }
-    // A writable text file does not make a service stateful, but a stateful service may write to it
-    // too.
+    // Move writable configuration files too. They do not make a service stateful, but a stateful
+    // service may write to them.
     for mount in &plan.project.services[name].volumes {
         if let (MountRole::Config, Some(source)) = (mount.role, &mount.real_source) {
             found.push((mount.target.trim_end_matches('/'), source));
@@ -132,7 +132,8 @@ pub(super) fn host_work(release: &Release<'_>, steps: &[Step<'_>]) -> HostWork {
         is_override_outdated: placement.sets_name != previous.sets_name,
         ..HostWork::default()
     };
-    // A renamed service replaces its orphan, which must be restored if the new one fails.
+    // If this deploy stops an orphan to make way for a renamed service, count the start as a
+    // replacement, because the orphan must be restored if the new service fails.
     let retires = steps.iter().any(|step| matches!(step, Step::Retire(_)));
     for step in steps {
         let names = step.services();

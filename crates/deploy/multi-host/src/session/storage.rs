@@ -207,7 +207,7 @@ fn tar_command(path: &Path, new_name: &str) -> Command {
     let mut tar = Command::new("tar");
     tar.current_dir(path.parent().unwrap_or(path))
         .args(TAR_FLAGS);
-    // The flag S leaves the targets of symbolic links alone.
+    // The `S` flag keeps the transformation from changing the targets of symlinks.
     tar.arg(format!("--transform=s,^[^/]*,{escaped},S"));
     tar
 }

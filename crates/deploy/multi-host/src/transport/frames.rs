@@ -1,4 +1,5 @@
-//! Messages and streams on a pipe. A frame is a kind, a length of four bytes, and the content.
+//! The framing of messages and byte streams on a pipe. A frame consists of its kind, a four-byte
+//! length, and the content.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -133,7 +134,8 @@ impl SessionOptions {
     }
 }
 
-/// The error for a malformed message. It does not quote the message, which may be a join line.
+/// Returns the error for a malformed message. It does not quote the message, which may contain the
+/// secret line for `sidecar join`.
 fn protocol_error() -> io::Error {
     io::Error::new(
         ErrorKind::InvalidData,

@@ -23,14 +23,15 @@ use sys::lock;
 
 use super::frames::Frame;
 
-/// Input timeout. A laptop that goes to sleep does not close its connection, and must not keep
-/// other runs waiting.
+/// How long the session waits for input before it gives up. A laptop that goes to sleep does not
+/// close its connection, and must not keep other runs waiting for the lock.
 const INPUT_TIMEOUT: Timespec = Timespec {
     tv_sec: 60,
     tv_nsec: 0,
 };
 const FRAME_QUEUE_CAPACITY: usize = 16;
-/// Size of the input buffer: the capacity of a pipe, which holds many small files.
+/// Size of the input buffer. It matches the capacity of a pipe, so that one read can fetch many
+/// small files.
 const INPUT_BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]

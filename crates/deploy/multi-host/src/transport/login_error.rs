@@ -1,8 +1,8 @@
 //! Explains a failed SSH login, and suggests a fix. Does no I/O.
 //!
-//! OpenSSH exits with 255 for all its errors, so only its messages, which are never translated,
-//! tell them apart. The `ssh` messages for a host that may be down. The fix for these suggests
-//! `--skip`, which is otherwise avoided because it leaves a host on its old version.
+//! OpenSSH exits with 255 for all its errors, so they can only be told apart by their messages,
+//! which are never translated. `--skip` is suggested only if the message shows that the host may be
+//! down, because that flag leaves the host on its old version.
 
 use problem::{Problem, shell_quote};
 

@@ -20,7 +20,8 @@ use crate::{
     project::LocalContainer,
 };
 
-/// Maximum number of placeholders for one step. Each costs a container start.
+/// Maximum number of placeholder containers that reserve IP addresses for one step. Each costs a
+/// container start.
 const PLACEHOLDERS_MAX: usize = 32;
 
 impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
@@ -72,8 +73,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .any(|address| cached.contains(address))
     }
 
-    /// Number of containers to start so that a service's cached addresses work again, as far as its
-    /// replica count allows.
+    /// Returns how many containers must start so that the IP addresses that callers have cached
+    /// work again, without exceeding the service's replica count.
     pub(super) fn replicas_missing_at_cached_addresses(
         &self,
         name: &str,
@@ -95,8 +96,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .min(self.release.replicas(name).saturating_sub(permanent))
     }
 
-    /// The services' addresses that neighbours may have cached, by network. Static addresses need
-    /// no placeholders and are left out.
+    /// Returns, by network, the services' IP addresses that direct callers may have cached. Static
+    /// addresses need no placeholders and are left out.
     fn cached_addresses_by_network(&self, services: &[&str]) -> BTreeMap<String, BTreeSet<IpAddr>> {
         let changes = self.changes();
         let mut known = BTreeMap::<_, BTreeSet<_>>::new();
@@ -133,8 +134,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         while placeholders.len() < PLACEHOLDERS_MAX {
             let (placeholder, addresses) = self.engine.start_placeholder(network).await?;
             if !addresses.iter().any(is_below) {
-                // The placeholder may hold the wanted address itself, if the old container is
-                // already gone.
+                // All lower addresses are taken now. Stop this last placeholder: if the old
+                // container is already gone, it may hold the very address that is wanted.
                 self.engine.stop_placeholder(placeholder).await;
                 break;
             }
@@ -143,7 +144,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         Ok(())
     }
 
-    /// Warns about neighbours that may have cached an outdated IP address of a local service.
+    /// Warns about containers that call a local service directly and may have cached an IP address
+    /// that it no longer has.
     pub(super) async fn warn_of_lost_addresses(&self, name: &str) {
         if !self.changes().has_neighbours(name) {
             return;

@@ -125,7 +125,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             };
             let started = self.engine.start_forwarder(&forwarder).await?;
             if !started.addresses.contains(&address) {
-                // Another container has taken or freed an address meanwhile.
+                // The forwarder did not get the wanted address, because another container has taken
+                // or freed an address meanwhile.
                 self.end_action(ActionOutcome::Failed);
                 return self
                     .engine

@@ -27,8 +27,8 @@ const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A `healthcheck` interval of at least this length triggers a note about the slow first check.
 const SLOW_HEALTHCHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// With a `start_period`, the first check has run by this time, since `start_interval` defaults to
-/// 5 s.
+/// Time by which Docker has run the first check of a `healthcheck` with a `start_period`. Its
+/// `start_interval` defaults to 5 s.
 const FIRST_HEALTHCHECK_DELAY_MAX: Duration = Duration::from_secs(6);
 
 /// Which failures are tolerated while waiting for a container to become healthy.
@@ -190,7 +190,8 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             match self.health_issue(earlier, container, patience).await {
                 None => {}
                 Some(symptom @ HealthIssue::Final(_)) => return Some((container.clone(), symptom)),
-                // A worker that restarts after each batch of work also restarts its health checks.
+                // Do not wait for a worker that exits and restarts after each batch of work, since
+                // each restart resets its health.
                 Some(_) if self.is_restart_tolerated(container) => {}
                 Some(symptom) => pending = Some((container.clone(), symptom)),
             }
@@ -239,7 +240,8 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
                     output
                 };
                 let reason = format!("its health check failed: {output}");
-                // A container that has passed an earlier deploy may only be busy.
+                // If the container passed an earlier deploy, a failed check may only mean that it
+                // is busy, so keep waiting.
                 let has_passed = !self.is_outdated(container)
                     && !self.release.is_new(container)
                     && !self
@@ -449,16 +451,16 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         self.changes().tolerated_restarts.contains(&restart)
     }
 
-    /// Describes the container's last exit, or returns `None` if it was not a crash and Docker
-    /// restarts the container.
+    /// Describes how the container crashed. Returns `None` if its last exit was a normal one after
+    /// which Docker restarts it.
     async fn describe_crash(&self, container: &LocalContainer) -> Option<String> {
         let (code, is_out_of_memory) = (container.exit_code, container.is_out_of_memory);
         let stopped = format!("the container {}", describe_exit(code, is_out_of_memory));
         if !container.is_running {
             return Some(stopped);
         }
-        // Reuse the earlier result: during the watch, health check events push the exit out of
-        // Docker's event buffer.
+        // If this exit was already classified as harmless, keep that result. It cannot be looked up
+        // again, because health check events push it out of Docker's event buffer.
         if self.is_restart_tolerated(container) {
             return None;
         }

@@ -23,7 +23,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         self.await_dependencies(&[job]).await?;
         let earlier = self.containers(&[job]).await?;
         if earlier.iter().any(LocalContainer::is_up) {
-            // Compose would kill a job that is still running.
+            // Wait for the job's earlier run, because Compose would kill a job that is still
+            // running.
             self.begin_action(job, "wait for the previous run to finish");
             self.await_job_exit(job).await?;
         }
@@ -81,7 +82,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     /// Shows the last line of a service's log, until the user interrupts the command.
     async fn follow_log(&self, service: &str) -> Result<(), Error> {
         let show = async || {
-            // Compose may be replacing the container.
+            // Ignore errors, since Compose may be replacing the container at this moment.
             let containers = self.engine.containers(service).await.unwrap_or_default();
             if let Some(container) = containers.iter().find(|container| container.is_up()) {
                 let line = self
@@ -98,7 +99,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
     }
 
     /// Waits for a job to exit. A job may run for any length of time, and continues if the command
-    /// is interrupted. Only its restarts have a deadline.
+    /// is interrupted. There is a deadline only for a job that Docker keeps restarting.
     async fn await_job_exit(&self, job: &str) -> Result<Vec<LocalContainer>, Error> {
         let deadline = self.health_deadline();
         let is_awaited = |container: &LocalContainer| {

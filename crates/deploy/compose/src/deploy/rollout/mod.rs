@@ -49,7 +49,7 @@ pub struct Rollout<'a, E, A> {
     /// The outdated containers, the release record and the snapshots. The steps update them as they
     /// run.
     pub changes: RefCell<Changes>,
-    /// Set by Ctrl-C. The next wait then fails, which undoes the step.
+    /// Set by Ctrl-C. The next wait then returns an error, which rolls back the current step.
     pub is_interrupted: &'a Cell<bool>,
     /// Whether a host has not confirmed that it routes to a new container.
     pub has_unconfirmed_route: Cell<bool>,

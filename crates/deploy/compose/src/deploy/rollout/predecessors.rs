@@ -35,7 +35,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .get(&container.service)
             .cloned()
             .unwrap_or_default();
-        // A restored container was created from the previous Compose file.
+        // An outdated container was created from the previous Compose file, so use the ports that
+        // were recorded for that file.
         let declared = if self.is_outdated(container) {
             earlier.declared.clone()
         } else {
@@ -106,9 +107,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         self.store_record().await
     }
 
-    /// Records which services a failed run started for the first time and that listen on no port.
-    /// The agent would otherwise probe such a worker at the ports that its image exposes, and
-    /// report it as down.
+    /// After a failed run, records which of the services that it started for the first time listen
+    /// on no port. The agent would otherwise probe such a worker at the ports that its image
+    /// exposes, and report it as down.
     pub(super) async fn record_portless_starts(&self) {
         let unfinished = Vec::from_iter(self.release_record_mut().unfinished.keys().cloned());
         for name in unfinished {
@@ -137,7 +138,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let mut record = self.release_record_mut();
         let earlier = record.pending_addresses.insert(service.to_owned(), cached);
         let names = record.pending_names.entry(service.to_owned()).or_default();
-        // After an unfinished run, the present containers may be temporary ones.
+        // Keep the names that an unfinished run recorded, because the current containers may be
+        // temporary ones with other names.
         if earlier.is_none() || names.is_empty() {
             let old = self.release.containers(service);
             *names = old.map(|old| old.name.clone()).collect();
@@ -175,7 +177,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
 
     async fn ports_of_old_containers(&self, name: &str, old: &[LocalContainer]) -> PortUse {
         let recorded = self.release_record_mut().ports.get(name).cloned();
-        // Inspecting a container does not distinguish the Compose file's ports from the image's.
+        // Prefer the recorded list of declared ports. Inspecting a container cannot tell the
+        // Compose file's ports from the image's.
         let (declared, called) = match recorded {
             Some(ports) => (ports.declared, ports.called),
             None => (self.release.declared_ports(name), Ports::new()),
@@ -301,7 +304,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .retain(|name, _| self.release.plan.runs_here(name));
     }
 
-    /// Stores the record, and then discards the snapshots that it no longer names.
+    /// Stores the release record, and then deletes the snapshots of containers that a rollback no
+    /// longer needs.
     pub(super) async fn store_record(&self) -> Result<(), Error> {
         let record = self.release_record_mut().clone();
         self.engine.store_record(&record).await?;

@@ -240,7 +240,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .cloned();
         let names = names.unwrap_or_default();
         let is_vacant = |name: &&String| added.iter().chain(serving).all(|one| one.name != **name);
-        // A temporary container is kept if it got one of the old addresses.
+        // A temporary container that got one of the old IP addresses is kept, so it needs one of
+        // the old names too.
         let staying = serving.iter().filter(|one| self.has_cached_address(one));
         let unnamed = staying
             .chain(added)
@@ -250,8 +251,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         }
     }
 
-    /// Restores the names set by [`RolloutTask::transfer_names`], because Compose names a recreated
-    /// container by its number.
+    /// Gives recreated containers the names that [`RolloutTask::transfer_names`] gave their
+    /// predecessors. Compose would otherwise name each one after its replica number.
     pub(super) async fn restore_container_names(&self, service: &str) -> Result<(), Error> {
         let stem = |name: &str| name.rsplit_once('-').map(|(stem, _)| stem.to_owned());
         let is_renamed = |old: &&LocalContainer| !old.name.ends_with(&format!("-{}", old.number));

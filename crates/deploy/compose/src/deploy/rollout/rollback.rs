@@ -67,8 +67,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         let mut saved = containers.to_vec();
         saved.retain(|container| save == TakeSnapshot::Yes && self.is_predecessor(container));
         for container in &saved {
-            // Without the image the snapshot may fail, so try it while the container is still
-            // serving.
+            // If the container's image is gone, the snapshot may fail. Try it now, while the
+            // container is still serving and the deploy can stop without harm.
             if !self.engine.has_image_of(container).await
                 && let Err(mut error) = self.save_snapshot(container).await
             {
@@ -174,7 +174,7 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         self.remove(&containers).await
     }
 
-    /// Undoes a replacement, and adds the outcome to its failure.
+    /// Rolls back a failed replacement, and adds the outcome of the rollback to `error`.
     pub(super) async fn roll_back(&self, replacement: &Replacement<'_>, error: Error) -> Error {
         self.begin_rollback();
         self.warn(&format!(

@@ -158,9 +158,9 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         self.undrain(container).await
     }
 
-    /// Withholds traffic from the instances that `task` starts until it succeeds, so a release that
-    /// crashes at startup loses no requests. After a failure, the hold lasts until these instances
-    /// are drained, and then expires.
+    /// Runs `task`, and withholds traffic from the instances that it starts until it succeeds. A
+    /// release that crashes at startup then loses no requests. If `task` fails, traffic stays
+    /// withheld until these instances are drained, and the hold then expires.
     pub(super) async fn with_traffic_held<T>(
         &self,
         services: &[&str],
@@ -299,8 +299,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
             .await)
     }
 
-    /// Turns a missing route confirmation into a warning. For use when no old container is still
-    /// serving.
+    /// Turns the error that some hosts did not confirm a route into a warning. Use this only when
+    /// no old container is still serving.
     pub(super) fn tolerate_unconfirmed(&self, routed: Result<(), Error>) -> Result<(), Error> {
         match routed {
             Err(error) if error.exit == Exit::Unrouted => {

@@ -125,8 +125,8 @@ impl<E: Engine, A: Agent> RolloutTask<'_, E, A> {
         Ok(())
     }
 
-    /// Names the other failed services in the error of a run, and shows their logs. For a stage,
-    /// `sidecar up` does that.
+    /// Reports the failed run to the agent, adds the other failed services to `error`, and shows
+    /// their logs. In a stage only the report is sent, because `sidecar up` does the rest.
     pub(super) async fn report_failure(&self, mut error: Error) -> Error {
         if !self.rollout.is_tracked {
             return error;
