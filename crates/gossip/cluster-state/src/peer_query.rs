@@ -60,7 +60,8 @@ pub enum QueryTopic {
 
 /// How a query is sent.
 enum QueryTransport {
-    /// As a [`Message::Reach`]. The receiver appends a space and the sender's name to the payload.
+    /// As a [`Message::Reach`]. On the receiving side, a space and the sender's name are appended
+    /// to the payload before it is passed to the handler.
     Reach,
     /// As a [`Message::Query`], whose JSON object begins with one of these keys.
     Query(&'static [&'static str]),

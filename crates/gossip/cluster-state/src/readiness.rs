@@ -99,8 +99,9 @@ impl RestartingPeersWait {
         now: Instant,
     ) -> bool {
         if has_old_records {
-            // If the records arrived as part of the join, it has already waited for all of them.
-            // Otherwise allow time for the rest of the exchange.
+            // If the old records arrived after the first join, allow time for the rest of that
+            // exchange. If they arrived during the join, the join has already waited for all of
+            // them.
             let rest = if self.was_joined {
                 EXCHANGE_GRACE_PERIOD
             } else {
@@ -162,7 +163,8 @@ impl ReadinessGate {
         awaited
     }
 
-    /// Time at which [`ReadinessGate::update`] may open the gate without a change.
+    /// Time at which [`ReadinessGate::update`] must be called even without new progress, because
+    /// the wait for health checks times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.checks_until.filter(|_| !self.is_open)
     }

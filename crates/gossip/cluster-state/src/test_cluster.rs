@@ -1,5 +1,6 @@
-//! Test cluster: a few cores that exchange messages in virtual time, without sockets or losses. The
-//! test controls the membership. The simulator covers gossip under faults.
+//! Test cluster: a few [`ClusterMachine`]s that exchange messages in virtual time, without sockets
+//! or message loss. The test controls the membership. Gossip under faults is covered by the
+//! simulator instead.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -49,7 +50,7 @@ pub(super) struct Host {
     /// Total suspended time.
     suspended: Duration,
     asleep: Option<PauseKind>,
-    /// Drops all messages.
+    /// Whether the host is cut off from the network, so that all its messages are dropped.
     pub(super) cut_off: bool,
     /// The hosts that this host regards as members.
     members: BTreeSet<usize>,
@@ -160,8 +161,8 @@ impl TestCluster {
         number
     }
 
-    /// Replaces the agent of a host by one that knows no member, and waits for its peers and the
-    /// static file.
+    /// Restarts a host's agent. The new agent knows no member, and waits for its peers and for the
+    /// static discovery file.
     pub(super) fn restart(&mut self, number: usize, keeps_files: bool) {
         let now = self.now(number);
         let host = &mut self.hosts[number];
@@ -294,7 +295,7 @@ impl TestCluster {
         }
     }
 
-    /// Calls a method of a host's core, and carries out its actions.
+    /// Runs `act` on a host's state machine, and carries out the resulting actions.
     pub(super) fn command<T>(
         &mut self,
         host: usize,
@@ -356,7 +357,7 @@ impl TestCluster {
                     let members = &self.hosts[from].members;
                     let to = match with {
                         Some(name) => self.member_named(from, &name),
-                        // A different member each time.
+                        // Simulate a random choice by picking a different member each time.
                         None => {
                             self.caught_up += 1;
                             let others = members.iter().copied().filter(|member| *member != from);

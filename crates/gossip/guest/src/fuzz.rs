@@ -1,4 +1,4 @@
-//! Body of the fuzz target `guest`. A finding is a panic.
+//! Body of the fuzz target `guest`. It panics if it finds a bug.
 
 use std::time::Instant;
 

@@ -106,7 +106,7 @@ impl ClusterMirror {
             .filter(|member| serves_guests(member))
     }
 
-    /// Whether a host has an instance for the guest.
+    /// Whether `host` runs an instance that the guest may see.
     pub(crate) fn has_instance_on(&self, host: &str) -> bool {
         let records = self.records.range((host.to_owned(), String::new())..);
         let mut own = records.take_while(|((name, _), _)| name == host);
@@ -159,7 +159,8 @@ impl ClusterMirror {
                     true => SilenceStage::Confirmed,
                     false => SilenceStage::Alleged,
                 },
-                // Unused for timing: the member decides when the grace period ends.
+                // A placeholder: the guest does not time the grace period, because the member
+                // decides when it ends.
                 since: now,
             };
             Arc::make_mut(&mut snapshot.silent).insert(entry.name.as_str().into(), Arc::new(host));

@@ -176,14 +176,15 @@ fn suggest_port(port: u16) -> u16 {
     }
 }
 
-/// Kind of an offered port. A service port wins over a named port of the same number.
+/// How clients address a port: as a cluster-wide ServicePort, or by service name within a Compose
+/// project. If a service has both with one number, the ServicePort wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PortKind {
     ServicePort,
     Named,
 }
 
-/// The ports of the instances that exist or are down, by the name of their service.
+/// The ports of each service, by service name. Includes the ports of instances on dead hosts.
 pub(crate) type PortsByService<'a> = BTreeMap<&'a str, BTreeMap<PortKey, PortKind>>;
 
 pub(crate) fn ports_by_service(snapshot: &Snapshot) -> PortsByService<'_> {
@@ -220,8 +221,8 @@ pub(crate) struct LocalPorts<'a> {
     pub(crate) ports: Vec<GuestPort>,
     /// The routes for the guest's proxy, by local port.
     pub(crate) routes: Routes,
-    /// The service, and its port, that owns each local port. It keeps the port while it is down, so
-    /// that its clients never reach another service.
+    /// For each local port, the service and service port that it is assigned to. A service keeps
+    /// its local port while it is down, so that its clients never reach another service.
     holders: HashMap<PortKey, (String, Option<u16>)>,
 }
 
@@ -263,8 +264,8 @@ impl<'a> LocalPorts<'a> {
             }
             for (service, ports) in offers {
                 for (port, kind) in ports {
-                    // Named ports get no local port automatically: several projects may have a port
-                    // 5432.
+                    // Only ServicePorts get a local port automatically. Ports reached by service
+                    // name are not unique: several Compose projects may each have a port 5432.
                     let local_port = (*kind == PortKind::ServicePort).then_some(port.1);
                     local.add(service, *port, *kind, local_port);
                 }
@@ -394,7 +395,7 @@ impl<'a> LocalPorts<'a> {
     }
 }
 
-/// Adds the services that a user may have meant by `name` to a `detail`.
+/// Appends the service names that are similar to `name` to the message `detail`, as suggestions.
 fn with_suggestions(detail: &str, name: &str, offers: &PortsByService<'_>) -> String {
     let meant = similar_names(name, &Vec::from_iter(offers.keys().copied()));
     match meant.is_empty() {

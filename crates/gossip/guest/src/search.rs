@@ -23,8 +23,9 @@ use crate::mirror::ClusterMirror;
 
 /// Timeout for connecting, and again for the handshake and hello messages.
 const CONNECT_STEP_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time between two rounds of connection attempts. Rounds overlap, because a SYN sent before the
-/// network came back is not retransmitted soon enough.
+/// Time between two rounds of connection attempts. A round starts without waiting for the previous
+/// one: after a network outage, a new attempt succeeds sooner than an old attempt's retransmitted
+/// SYN.
 const CONNECT_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of addresses tried in each round. Their attempts start [`ATTEMPT_STAGGER`] apart.
 const ATTEMPTS_PER_ROUND: usize = 4;
@@ -55,7 +56,8 @@ type ConnectAttempts =
 pub struct MemberSearch {
     guest: GuestClient,
     dialer: Dialer,
-    /// The addresses from the guest's join line. Members may be reachable only at these.
+    /// The addresses from the guest's join line. They may be the only addresses at which the guest
+    /// can reach a member.
     seeds: Vec<Address>,
     /// The address that responded most recently.
     last: Option<Address>,
@@ -63,7 +65,7 @@ pub struct MemberSearch {
 }
 
 impl MemberSearch {
-    /// Creates the search of a guest that begins with these `seeds`, at least one.
+    /// Creates a search that begins with `seeds`, which must not be empty.
     pub fn new(guest: GuestClient, dialer: Dialer, seeds: Vec<Address>) -> Self {
         Self {
             guest,
@@ -232,9 +234,9 @@ fn is_closed(error: &io::Error) -> bool {
 #[derive(Debug)]
 enum ProbeResult {
     Testing,
-    /// The host with this name serves the guest at the address.
+    /// The probed address belongs to the host with this name, which accepts the guest.
     Host(String),
-    /// No host serves the guest at the address. The probe is repeated at this time.
+    /// No host accepted the guest at the probed address. The probe is repeated at this time.
     Unreachable(Instant),
 }
 

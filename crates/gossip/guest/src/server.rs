@@ -26,12 +26,12 @@ use crate::{
 
 /// Maximum number of connections. Further guests turn to other members.
 const CONNECTIONS_MAX: usize = 1024;
-/// Guest connections may use at most one in this many of the agent's file descriptors.
+/// Guest connections may use at most the agent's file descriptor limit divided by this number.
 const FILE_DESCRIPTOR_DIVISOR: usize = 4;
 /// Timeout for sending the hello message, which fits into any socket buffer.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time without a report after which a guest counts as gone. It may be receiving all records
-/// meanwhile.
+/// Time without a report after which a guest counts as gone. It includes [`TRANSFER_TIMEOUT`],
+/// because the guest may be busy receiving all records.
 const IDLE_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_add(REPORT_INTERVAL);
 /// Maximum length of a report.
 const REPORT_BYTES_MAX: usize = 256 << 10;

@@ -34,7 +34,8 @@ pub struct GuestStatus {
     pub ports: Vec<GuestPort>,
 }
 
-/// The network paths from a guest to the hosts, during one connection.
+/// The addresses at which a guest reaches its member and other hosts, valid while it is connected
+/// to that member.
 pub(crate) struct MemberLink<'a> {
     /// Name of the member.
     pub(crate) member: &'a str,
@@ -42,7 +43,7 @@ pub(crate) struct MemberLink<'a> {
     pub(crate) address: SocketAddr,
     /// The guest's own address.
     pub(crate) source: IpAddr,
-    /// Returns the address of another host, if the guest reaches it there.
+    /// Returns the address at which the guest can reach the named host directly, if there is one.
     pub(crate) direct: &'a dyn Fn(&str) -> Option<SocketAddr>,
 }
 
@@ -131,8 +132,8 @@ impl GuestPublisher {
         self.version += 1;
         let entrance = |host: &str| (link.direct)(host).unwrap_or(link.address);
         let catalog = Arc::new(mirror.snapshot(self.version, entrance, Instant::now()));
-        // Instances see this as their client's address. The loopback address would make the guest
-        // look like their own host.
+        // Use the guest's real address, which instances see as their client's address. With the
+        // loopback address, the guest's calls would seem to come from the instance's own host.
         self.host.address = Some(link.source);
         self.host.tunnel_trust.expelled.clone_from(&mirror.expelled);
         self.host.homes = mirror.homes.clone();
@@ -204,7 +205,8 @@ impl GuestPublisher {
         }
     }
 
-    /// Marks the state as possibly out of date.
+    /// Marks the published cluster state as possibly out of date, because the connection to the
+    /// member was lost.
     pub(crate) fn mark_disconnected(&self) {
         self.outputs
             .pending_tx
@@ -217,8 +219,8 @@ impl GuestPublisher {
     }
 }
 
-/// For each instance that the guest reaches directly, adds the path through the member to the
-/// route's reserve. The proxy then falls back to it by itself when the direct path fails.
+/// For each instance that the guest reaches directly, adds a fallback endpoint that goes through
+/// the member. The proxy uses it automatically if the direct path fails.
 fn add_relay_fallbacks(routes: &mut Routes, member: SocketAddr) {
     let add = |route: &mut Route| {
         let direct = route

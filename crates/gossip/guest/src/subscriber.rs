@@ -1,4 +1,5 @@
-//! The connection of a guest to its member, and to the next one when that is lost.
+//! Maintains a guest's connection to a cluster member, and switches to another member when the
+//! connection is lost.
 
 use std::{
     io,
@@ -104,8 +105,8 @@ impl Subscriber {
                 Ok(connection) => connection,
                 Err(refusal) => return refusal,
             };
-            // Recheck the tunnels only now: until this point the lost address might have come back,
-            // along with its connections.
+            // After a network failure, recheck the tunnels only once a member is reachable again.
+            // Until then, the guest's old address might have come back with its connections intact.
             if std::mem::take(&mut are_paths_doubtful) {
                 self.paths.recheck_connections();
             }
@@ -138,7 +139,8 @@ impl Subscriber {
         let mirror = mirror.get_or_insert_with(|| ClusterMirror::new(welcome));
         mirror.apply(first);
         let (member, address) = (&connection.member, connection.address);
-        // The command prints the first member itself, so only later ones are logged at info level.
+        // The `connect` command prints the first member itself, so only later members are logged at
+        // info level.
         if is_first {
             debug!(member, %address, "following a member");
         } else {

@@ -75,9 +75,9 @@ pub fn respond(
     }
 }
 
-/// Returns the details of the last failed check of a local instance. Falls back to the history,
-/// which has the first failure, if the instance has passed a check since, or has not been checked
-/// since the agent restarted.
+/// Returns the details of the last failed check of a local instance. If its latest check passed, or
+/// none has run since the agent restarted, the details come from the history instead. The history
+/// has only the first failure of each series.
 fn last_failure(
     history: &History,
     checks_rx: &watch::Receiver<CheckStatuses>,

@@ -16,7 +16,7 @@ pub struct Event {
     pub at: Timestamp,
     /// The host that the event is about.
     pub host: String,
-    /// What has happened.
+    /// The kind of event, and its details.
     #[serde(flatten)]
     pub incident: Incident,
     /// Time from the event until the observing agent knew it, in microseconds; `None` if unknown.
@@ -24,7 +24,7 @@ pub struct Event {
     pub delay_us: Option<u64>,
 }
 
-/// What has happened.
+/// The kind of a history event, with the details specific to that kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Incident {
@@ -55,17 +55,17 @@ pub enum Incident {
     /// A host has created an invitation, has used one, or was expelled. These events come from the
     /// roster of admitted hosts, not from an agent's recorded history.
     Roster {
-        /// The action.
+        /// What happened to the host or guest.
         action: RosterAction,
-        /// The host that has invited or expelled.
+        /// Name of the host that issued the invitation or expulsion.
         by: String,
-        /// Keys of the admitted or expelled host.
+        /// Key fingerprints of the admitted or expelled host.
         fingerprints: Vec<String>,
     },
-    /// The host has become the home of a service (the host that holds its data); without a host,
-    /// the home was forgotten. These events come from the homes table.
+    /// The event's host has become the home of a service (the host that holds its data). If the
+    /// event names no host, the service's home was cleared. These events come from the homes table.
     Home {
-        /// `PROJECT/SERVICE`.
+        /// Name of the service, as `PROJECT/SERVICE`.
         service: String,
         /// Who made the decision, and why.
         reason: String,

@@ -15,7 +15,7 @@ const HISTORY_FILE: StateFile = StateFile {
     kind: RetentionPolicy::Plain,
     loss_effect: "the history of the agent lacks earlier events",
 };
-/// Maximum number of lines, old ones included.
+/// Maximum number of lines in the history file, including those of expired events.
 const LINES_MAX: usize = 2 * EVENTS_MAX;
 
 /// Reads the events that the previous agent stored. Malformed lines are skipped: the last one may

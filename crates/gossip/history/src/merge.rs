@@ -25,11 +25,11 @@ pub struct ClusterEvent {
     /// The event, with the details of a failed health check from the instance's host.
     #[serde(flatten)]
     pub event: Event,
-    /// Time until all agents knew it; `None` if no agent has observed it.
+    /// How long the event took to reach all agents; null if no agent has observed it.
     pub reached: Option<Reached>,
 }
 
-/// Time until all agents knew an event.
+/// How long an event took to reach all agents that observed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reached {
     /// Number of agents that have observed the event.
@@ -49,7 +49,8 @@ pub struct HostHistory {
     pub events: Vec<Arc<Event>>,
 }
 
-/// Identity of an event in all histories.
+/// Identifies one event across the histories of different agents, so that their observations can be
+/// merged.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum EventKey {
     Instance(Timestamp, String, String, u8),
@@ -88,8 +89,9 @@ pub fn merge(
     }
     let mut events: Vec<ClusterEvent> = merged.into_values().collect();
     if service.is_some() {
-        // Include instance events that were derived from the loss of a host: often nothing else has
-        // happened to the instance.
+        // Keep only the events of hosts that have an instance event of the service. Use the raw
+        // reports for this, which also contain the events derived from the loss of a host: often
+        // nothing else has happened to the instance.
         let observed = reports.iter().flat_map(|report| &report.events);
         let instances = observed.filter(|event| event.instance_id().is_some());
         let hosts: BTreeSet<&str> = instances.map(|event| &*event.host).collect();
@@ -101,7 +103,7 @@ pub fn merge(
 }
 
 impl ClusterEvent {
-    /// Adds the observation of an agent.
+    /// Merges one agent's observation of this event into it.
     fn add(&mut self, event: &Event, reached: Option<Reached>) {
         self.event.at = self.event.at.min(event.at);
         if let Incident::Instance {

@@ -124,8 +124,9 @@ impl Recorder {
     fn event_of(&self, change: &Change) -> Event {
         let service = &change.service;
         let is_own = service.hostname == *self.views_rx.borrow().catalog.hostname;
-        // Include tombstones: an instance that crashes while others of its service run gets one
-        // immediately. An instance that was removed has no check any more.
+        // Look for a failed check for tombstones too: a crashed instance gets a tombstone at once
+        // if its service has other instances. An instance that was simply removed has no check
+        // result, and so gets no reason.
         let has_failed = is_own && matches!(service.status, Status::Unhealthy | Status::Tombstone);
         let reason = has_failed.then(|| check_failure_text(&self.checks_rx.borrow(), &service.id));
         let mut event = Event::for_instance(
@@ -136,8 +137,8 @@ impl Recorder {
             now(),
         );
         if change.derived {
-            // The change was derived from a host's death or return, so the record's timestamp is
-            // not its time.
+            // The change was derived from a host's death or return, so the record's timestamp does
+            // not tell when it happened. Use the current time.
             (event.at, event.delay_us) = (now(), None);
         }
         event

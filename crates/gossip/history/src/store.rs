@@ -15,7 +15,7 @@ pub const EVENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of events kept, about 2 MB.
 pub(crate) const EVENTS_MAX: usize = 10_000;
 
-/// Journal that the recorder writes and all others read.
+/// The events that this agent has recorded. Only the recorder task writes them.
 #[derive(Debug)]
 pub struct History(Mutex<Journal<Arc<Event>>>);
 
@@ -68,9 +68,9 @@ impl History {
         self.find_latest(host, id, |_, reason| reason.clone())
     }
 
-    /// Returns the events of changes that happened while this agent did not run: instances of the
-    /// snapshot that have another status than in the journal, and a newer record than the whole
-    /// journal.
+    /// Returns events for the changes that happened while this agent was not running. An instance
+    /// in `snapshot` gets one if its record is newer than every recorded event, and its status
+    /// differs from the last recorded one.
     pub(super) fn missed_events(&self, snapshot: &Snapshot, now: Timestamp) -> Vec<Event> {
         let Some(newest) = self.journal().entries().map(|event| event.at).max() else {
             return Vec::new();
@@ -80,8 +80,9 @@ impl History {
             let recorded =
                 self.find_latest(&service.hostname, &service.id, |status, _| Some(status));
             if recorded != Some(service.status) {
-                // Treat an instance that returns after a tombstone as new: other agents derive its
-                // return from that of its host, whereas this agent sees a new record.
+                // Report an instance that was last recorded as a tombstone as new. Other agents
+                // derive its return from the return of its host, but this agent only sees a new
+                // record.
                 let previous = recorded.filter(|status| *status != Status::Tombstone);
                 let event = Event::for_instance(
                     service,

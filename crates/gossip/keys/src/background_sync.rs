@@ -98,7 +98,8 @@ fn members_needing_exchange(store: &KeyStore) -> Vec<Member> {
             return false;
         };
         let enrolled = trust.roster.hosts.get(&fingerprint);
-        // Hosts that share a key pair share one roster entry, so only one name can match it.
+        // Hosts with the same key pair share one roster entry, which has only one of their names.
+        // So a member also counts as known if the entry names another member with its key.
         let is_shared = |name: &str| store.member_has_host_key(name, fingerprint);
         let is_known =
             enrolled.is_some_and(|host| host.name == member.name || is_shared(&host.name));
@@ -154,7 +155,8 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
                 )
                 .await;
             if outcome.is_ok() && store.key_document() != trust.document {
-                // The keys changed, so sync now: gossip would retry this member only much later.
+                // This host's keys have changed, so gossip with the dead member may work again.
+                // Exchange member tables now, since gossip would retry the member only much later.
                 gossip.exchange_tables(lost.addr);
             }
         });

@@ -116,7 +116,7 @@ pub struct ExpulsionReport {
     pub revoked_guests: BTreeSet<String>,
 }
 
-/// A command's request to change the join line.
+/// A command's request to replace this host's join line (the token with which it joins a cluster).
 #[derive(Serialize, Deserialize)]
 pub struct JoinLineChange {
     /// The new join line; `None` to create a cluster.
@@ -135,7 +135,7 @@ impl fmt::Debug for JoinLineChange {
     }
 }
 
-/// A command's request to create an invitation.
+/// Parameters for creating a host invitation with `sidecar invite`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct InvitationRequest {
     /// Fingerprint of the invitation's secret.
@@ -178,7 +178,7 @@ pub async fn invite(
     Ok(invitation)
 }
 
-/// A command's request to invite a guest.
+/// Parameters for inviting a guest.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GuestRequest {
     /// Fingerprint of the guest's key pair.

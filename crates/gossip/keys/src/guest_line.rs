@@ -28,10 +28,10 @@ pub struct GuestJoinLine {
 }
 
 impl GuestJoinLine {
-    /// Returns a line with a new secret.
+    /// Creates a guest join line with a new random secret.
     ///
     /// # Errors
-    /// If the system has no random numbers.
+    /// If the system's random number generator fails.
     pub fn new(cluster_name: String, seeds: Vec<String>) -> io::Result<Self> {
         let secret = Zeroizing::new(random_bytes::<32>()?);
         Ok(Self {
@@ -41,7 +41,7 @@ impl GuestJoinLine {
         })
     }
 
-    /// Parses a line, as [`JoinToken::parse`] does.
+    /// Parses a guest's join line, in the same way as [`JoinToken::parse`].
     ///
     /// # Errors
     /// If the line is damaged, or is meant for a host.

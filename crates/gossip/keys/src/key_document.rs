@@ -184,8 +184,8 @@ impl KeyDocument {
         }
     }
 
-    /// The next revision with an additional key, which does not encrypt yet; `None` if there are
-    /// too many valid keys.
+    /// Returns the next revision, with `key` added as a key that is accepted but not yet used for
+    /// encryption. Returns `None` if there would be too many valid keys.
     #[must_use]
     pub fn with_next_key(&self, key: Key) -> Option<Self> {
         let document = Self {

@@ -154,7 +154,8 @@ impl HostIdentity {
         })
     }
 
-    /// Builds this host's hello message with the given passes (proofs that it has gossip keys).
+    /// Builds this host's hello message. `passes` are the proofs that this host has the gossip
+    /// keys.
     pub(crate) fn hello(&self, passes: Vec<GossipKeyProof>) -> Hello {
         Hello {
             name: self.name.clone(),

@@ -19,8 +19,8 @@ use crate::{
     trust::{Rejection, TrustState},
 };
 
-/// Time after which a step of a key change counts as interrupted. Twice as long as a running
-/// command waits for responses.
+/// Time after which a step of a key change counts as interrupted. It is twice the time that the
+/// command running the change waits for responses.
 const KEY_CHANGE_STEP_TIME_MAX: Duration = Duration::from_secs(20);
 /// How long a host may have several operator-managed keys before a warning. Gives the operator time
 /// to change the key files of all hosts.

@@ -80,8 +80,8 @@ pub struct HostAction {
 /// Permission for a limited number of hosts to fetch the gossip keys from the inviter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// Who created the invitation, and when. Only the inviter admits hosts, so two agents cannot
-    /// spend the same use.
+    /// Who created the invitation, and when. Only that host accepts the invitation, so that two
+    /// agents cannot both spend its last use.
     pub made: HostAction,
     /// Expiry time, by the inviter's clock.
     pub until: Timestamp,
@@ -215,8 +215,8 @@ impl Roster {
         }
     }
 
-    /// Whether two rosters are equal apart from their host lists. Those need not be saved at once,
-    /// because hosts enrol again after a restart.
+    /// Whether two rosters are equal apart from their host lists. Changes to the host list need not
+    /// be saved at once, because hosts enrol again after a restart.
     pub(crate) fn eq_ignoring_hosts(&self, other: &Self) -> bool {
         self.invitations == other.invitations
             && self.expulsions == other.expulsions
@@ -249,7 +249,8 @@ impl Roster {
     /// Removes invitations and guests that expired long ago, and the oldest ones if there are too
     /// many.
     pub(crate) fn prune_expired(&mut self, now: Timestamp) {
-        // Keep a revoked guest until it expires, or a host that was offline would restore it.
+        // Revoked guests are kept until they expire too. Otherwise a host that was offline during
+        // the revocation would add them back.
         let lifespan = match self.guests.len() > GUESTS_MAX {
             true => Duration::ZERO,
             false => EXPIRED_RETENTION,
@@ -273,7 +274,8 @@ impl Roster {
 
     /// Adds the content of another roster.
     pub(crate) fn merge(&mut self, theirs: Self) {
-        // Compute this before merging the expulsions, which hides which side had missed one.
+        // Compute this before merging the expulsions. Afterwards it is no longer visible which side
+        // had missed one.
         let vetted = HostListTrust {
             ours: self.knows_expulsions_of(&theirs),
             theirs: theirs.knows_expulsions_of(self),

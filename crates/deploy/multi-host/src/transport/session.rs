@@ -1,4 +1,5 @@
-//! The laptop's end of a session: requests and responses, over any connection.
+//! The client side of a deploy session with one host: sends requests and reads responses over any
+//! [`Connection`].
 
 use std::{fmt::Debug, io, sync::Arc};
 
@@ -75,7 +76,8 @@ impl Session {
         error
     }
 
-    /// Ends the session. The host undoes an unfinished step.
+    /// Ends the session by closing the remote host's input. The host then rolls back any step that
+    /// it has not finished.
     pub fn close(&self) {
         self.connection.input_closer().close();
     }

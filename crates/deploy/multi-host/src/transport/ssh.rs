@@ -33,8 +33,8 @@ const SHELL_PATH: &str = "/bin/sh";
 
 /// Maximum number of lines that the login shell may print before the session's hello line.
 const LOGIN_LINES_MAX: usize = 1000;
-/// How long to wait for a host's last output. A `ControlPersist` or a `ProxyCommand` may keep the
-/// pipe open.
+/// How long to wait for the last stderr output after `ssh` has exited. The wait must be limited,
+/// because a `ControlPersist` master or a `ProxyCommand` may keep the pipe open.
 const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of parallel logins. A jump host starts dropping connections at ten.
 const PARALLEL_LOGINS_MAX: usize = 8;
@@ -90,8 +90,8 @@ pub fn run_without_banner(mut ssh: Command) -> io::Result<i32> {
     }
 }
 
-/// Unbuffered stdout that blocks until it is writable. With `2>&1`, ssh has made the descriptor
-/// non-blocking.
+/// Unbuffered stdout that blocks until it is writable. Plain writes can fail with `EAGAIN`: with
+/// `2>&1`, stdout shares its open file with stderr, which `ssh` makes non-blocking.
 struct BlockingStdout;
 
 impl Write for BlockingStdout {
@@ -130,7 +130,8 @@ fn read_hello(output: &mut dyn BufRead) -> Option<Hello> {
                 has_banner,
             });
         }
-        // The session itself begins with a newline.
+        // The session prints one newline before its hello line. Any other output is a banner from
+        // the login shell.
         has_banner |= number > 0 || line != b"\n";
     }
     None
@@ -168,16 +169,18 @@ pub fn open_all(
     sessions
 }
 
-/// Shields `ssh` from the terminal's Ctrl-C, so that it survives to show the rollback. It still
-/// exits when its input closes.
+/// Keeps the terminal's Ctrl-C from killing `ssh`, so that the user still sees the output of the
+/// rollback that follows. `ssh` still exits when its stdin is closed.
 fn shield_from_ctrl_c(mut ssh: Command, config: &SshConfig<'_>) -> Command {
-    // The client of a `ControlMaster` handles the signal even if it was told to ignore it.
+    // An `ssh` that uses a `ControlMaster` handles SIGINT even if the signal was set to be ignored.
+    // Put it in its own process group instead, which Ctrl-C does not reach.
     if config.is_multiplexed_without_prompt() {
         ssh.process_group(0);
         return ssh;
     }
     let path = env::var_os("PATH").unwrap_or_default();
-    // Without `ssh`, skip the shell: its exit code would look like a host that lacks `sidecar`.
+    // Do not wrap the command in a shell if `ssh` is not installed. The shell's "command not found"
+    // exit code would be mistaken for a remote host that lacks `sidecar`.
     if !Path::new(SHELL_PATH).exists()
         || !env::split_paths(&path).any(|directory| directory.join(ssh.get_program()).exists())
     {
@@ -275,8 +278,8 @@ impl SshConnection {
         let status = self.ssh.wait();
         let mut last_print = Instant::now();
         while !self.printing.is_finished() && last_print.elapsed() < FINAL_OUTPUT_TIMEOUT {
-            // The printing thread holds the lock while it prints, which can take arbitrarily long
-            // with a pager.
+            // Restart the timeout while the printing thread is busy, which the held lock shows.
+            // Printing can take arbitrarily long if the output goes to a pager.
             if self.login_lines.try_lock().is_err() {
                 last_print = Instant::now();
             }

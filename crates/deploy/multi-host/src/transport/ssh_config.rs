@@ -33,7 +33,7 @@ impl<'a> SshConfig<'a> {
             .filter(|value| *value != "none")
     }
 
-    /// The options that a session overrides.
+    /// Returns the `-o` arguments for `ssh` that override the user's SSH configuration.
     pub(super) fn option_overrides(&self) -> Vec<String> {
         let configured = self
             .get("connecttimeout")
@@ -45,7 +45,8 @@ impl<'a> SshConfig<'a> {
             ),
             format!("-oServerAliveInterval={SSH_TIMEOUT_SECONDS}"),
         ];
-        // OpenSSH before 7.6 rejects this option.
+        // Pass this option only if the configuration has a `RemoteCommand`, because OpenSSH before
+        // 7.6 rejects it.
         if self.get("remotecommand").is_some() {
             options.push("-oRemoteCommand=none".to_owned());
         }

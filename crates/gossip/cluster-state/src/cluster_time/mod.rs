@@ -45,9 +45,11 @@ pub const CLOCKS_MAX: usize = 64;
 const CLOCK_QUORUM: usize = 5;
 /// How long to wait for a quorum of clocks. After that, the clocks known so far decide.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time between two readings of the clocks, so that a longer pause is detected.
+/// Maximum time between two readings of the clocks. Regular readings are needed so that a much
+/// longer gap reveals that the process was paused.
 const CLOCK_READ_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// Two readings that are further apart indicate a pause of this process or its machine.
+/// Minimum gap between two clock readings that counts as a pause of this process or a suspend of
+/// its machine.
 const PROCESS_PAUSE_MIN: Duration = Duration::from_secs(120);
 /// How long to ignore peers' clock samples after this process was paused. Messages may have been
 /// queued during the pause, so their clocks are outdated.
@@ -58,8 +60,8 @@ type Nanos = i128;
 
 const CLOCK_OFFSET_TOLERANCE_NANOS: Nanos = CLOCK_OFFSET_TOLERANCE.as_nanos().cast_signed();
 
-/// The cluster's time may go back by less than this without any record being dropped, because
-/// messages can be delayed by this much.
+/// Backward steps of the cluster's time up to this size are ignored and cause no record to be
+/// dropped. A delayed message can make a peer's clock appear this far behind.
 const BACKWARD_JITTER_NANOS: Nanos = 5_000_000_000;
 
 /// Result of reading the clocks.
@@ -79,18 +81,18 @@ pub struct ClockReading {
     pub paused: Option<Duration>,
 }
 
-/// Offset from one time scale to another.
+/// Signed difference between two clocks, used to convert a timestamp from one clock to the other.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ClockOffset(Nanos);
 
 impl ClockOffset {
-    /// Adds this offset to `time`, which converts it to the other time scale.
+    /// Converts `time` from the source clock to the target clock by adding this offset.
     #[must_use]
     pub fn translate(self, time: Timestamp) -> Timestamp {
         Timestamp::from_unix_nanos(time.as_unix_nanos().saturating_add(self.0))
     }
 
-    /// The offset in seconds, rounded towards zero; negative when the other scale is behind.
+    /// The offset in seconds, rounded towards zero; negative if the target clock is behind.
     pub fn seconds(self) -> i64 {
         whole_seconds(self.0)
     }
@@ -207,8 +209,9 @@ impl ClusterClock {
         Some(base + next.saturating_sub(self.steady.suspended))
     }
 
-    /// Reads this host's own clocks. `agents` is the number of cluster members, including this host
-    /// and any Go Sidecars.
+    /// Turns `own`, a reading of this host's clocks, into the corrected time, and reports clock
+    /// jumps and pauses. `agents` is the number of cluster members, including this host and any Go
+    /// Sidecars.
     pub fn read(&mut self, own: Now, agents: usize) -> ClockReading {
         self.steady.base.get_or_insert(own.monotonic);
         let at = self.steady.elapsed_at(own.monotonic);
@@ -230,11 +233,12 @@ impl ClusterClock {
         }
         let exact = self.median.unwrap_or(cluster);
         let judged = self.last_exact.unwrap_or(exact);
-        // Records loaded before the first reading have not been validated yet.
+        // Treat the first reading as a backward step too. That makes the caller validate the
+        // timestamps of records that were loaded before it.
         let back =
             self.last_exact.is_none() || exact.saturating_add(BACKWARD_JITTER_NANOS) < judged;
-        // Ignore small backward steps: they must not invalidate an accepted record, nor add up over
-        // time.
+        // Keep the higher value after a small backward step. Accepted records then stay valid, and
+        // a series of small steps is still detected once their sum is large.
         self.last_exact = Some(if back { exact } else { exact.max(judged) });
         let wall = Timestamp::from_unix_nanos(cluster.saturating_add(duration_to_nanos(at)));
         let monotonic = own.monotonic;
@@ -250,7 +254,8 @@ impl ClusterClock {
     /// Updates the correction from the known clocks. `own` is this host's clock.
     fn update_correction(&mut self, own: Nanos, at: Duration, agents: usize) {
         if self.peers.is_empty() {
-            // Without peers, the last agreed time continues, unless this host's clock has been set.
+            // No peer clocks are known, so keep the last correction. Drop it only if this host's
+            // wall clock has jumped since it was last compared with the peers' clocks.
             self.disputed_since = None;
             self.median = None;
             if (own - self.compared).abs() >= CLOCK_OFFSET_TOLERANCE_NANOS {

@@ -63,8 +63,8 @@ impl HomeSync {
         self.rounds.due.filter(|_| self.comparing_with.is_none())
     }
 
-    /// Returns the exchange of a round, if one is due. Pass its result to
-    /// [`HomeSync::handle_exchanged`].
+    /// Starts a sync round if one is due, and returns the table exchange for the caller to run.
+    /// Pass the exchange's result to [`HomeSync::handle_exchanged`].
     pub fn handle_timeout(
         &mut self,
         table: &HomesTable,
@@ -160,7 +160,8 @@ impl HomeSync {
             return !self.has_answer;
         }
         let departed = &seen.view.catalog.departed;
-        // Members known to the previous agent process are only marked dead after a delay.
+        // A member known only from the previous agent run is marked dead after a delay. Until then,
+        // count it as missing if it has not reappeared.
         let is_missing = |lost: &LostMember| {
             lost.failed.is_none()
                 && !departed.contains_key(&*lost.name)

@@ -32,7 +32,8 @@ pub struct TableOwner {
     /// The name that this host has in the table.
     pub(crate) host: String,
     pub(crate) address: Option<IpAddr>,
-    /// ID of the cluster that the table's generation numbers belong to.
+    /// ID of the cluster in which the table was written. The table's generation numbers are
+    /// comparable only within that cluster.
     pub(crate) cluster: Option<String>,
     /// Whether this machine is a [clone](super::machine_copy) of the host named in `host`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

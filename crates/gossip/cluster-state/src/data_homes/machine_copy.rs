@@ -26,19 +26,21 @@ use tokio::{
 
 use crate::peer_query::{self, QueryTopic};
 
-/// How long to look for the original machine. An original that returns later is more likely to be
-/// the outdated one, as after a restore.
+/// How long a host at a new address keeps checking whether it is a clone of a machine at its former
+/// address. If that machine returns even later, it more likely has the outdated data, as after a
+/// restore from a backup.
 const COPY_CHECK_PERIOD: Duration = Duration::from_secs(600);
 const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const COPY_NOTICE_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a member keeps reporting a copy after the copy's last notice.
+/// How long a member keeps reporting a cloned machine as a problem after the clone last announced
+/// itself.
 const COPY_NOTICE_TTL: Duration = Duration::from_secs(60);
-/// Maximum number of members to notify. Even if all of them time out, one round must fit into
-/// [`COPY_NOTICE_TTL`].
+/// Maximum number of members to which a cloned machine announces itself. Even if all of them time
+/// out, one round must fit into [`COPY_NOTICE_TTL`].
 const NOTIFIED_MEMBERS_MAX: usize = 20;
 
-/// A query in which a host introduces itself. The response says whether the receiver has the same
-/// name.
+/// Query that detects cloned machines. It carries the sender's name and address, and the response
+/// says whether the receiver is the original machine of that name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct MachineCopyQuery {
     /// The sender's name. Must come first: the first JSON key selects the [`QueryTopic`].
@@ -46,7 +48,7 @@ pub struct MachineCopyQuery {
     pub name: String,
     /// The sender's advertised address.
     pub address: IpAddr,
-    /// Whether the sender knows that it is a copy.
+    /// Whether the sender already knows that it is a clone of another machine.
     pub is_copy: bool,
 }
 

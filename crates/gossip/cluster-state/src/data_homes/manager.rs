@@ -164,7 +164,8 @@ impl HomeManager {
         }
     }
 
-    /// Returns whether the table is on disk, or the agent has no state directory.
+    /// Writes the homes table to disk if it has changed. Returns `false` only if the write failed.
+    /// Without a state directory, nothing is written.
     async fn store_table(&self) -> bool {
         if self.directory.path().is_none() {
             return true;

@@ -73,8 +73,8 @@ impl HomesTable {
         }
     }
 
-    /// Returns the homes. The `Arc` is replaced on every change; the caller must then publish and
-    /// store them.
+    /// Returns the homes table. Every change replaces the `Arc`, and the caller must then publish
+    /// and store the new table.
     pub fn homes(&self) -> &Arc<Homes> {
         &self.homes
     }
@@ -203,7 +203,8 @@ impl HomesTable {
         }
     }
 
-    /// Returns the services that were moved during a [`downgrade`], each with its new host.
+    /// Returns the services whose data was moved by an agent too old to update the homes table,
+    /// each with its new host. See [`downgrade`].
     pub(super) fn unrecorded_moves(&self, seen: &HomesContext) -> Vec<(String, String)> {
         let (homes, view, older) = (&self.homes, &seen.view, seen.older_agents());
         let downgrade = self
@@ -220,8 +221,9 @@ impl HomesTable {
         let moves = copies.filter_map(|copy: &Service| {
             let records: Vec<_> = all().filter(|record| record.name == copy.name).collect();
             let successor = downgrade::find_replacement_instance(homes.get(&copy.name)?, &records)?;
-            // A current agent on the new host would have recorded a real data move. So unless an
-            // older agent ran there, someone ran `up` on the wrong host.
+            // Accept the move only if the new host ran an agent too old to support homes. A current
+            // agent would have recorded a real data move, so the instance then comes from running
+            // `sidecar up` on the wrong host.
             let had_older_agent = if *successor.hostname == *view.catalog.hostname {
                 let time = downgrade.as_ref()?;
                 (time.start.minus(downgrade::CREATION_TIME_RESOLUTION)..time.end)

@@ -42,8 +42,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long after startup the members known to the previous agent have to reappear before they
 /// count as dead.
 const REAPPEAR_TIMEOUT: Duration = Duration::from_secs(30);
-/// Average number of agents that, after a host dies, query the member that precedes it in name
-/// order (and so probed it most often). More would exhaust that member's connections.
+/// Average number of agents that query a dead host's predecessor (the member before it in name
+/// order, which probed it most often). More queries would exhaust the predecessor's connections.
 const PREDECESSOR_QUERIES_PER_DEATH: f64 = 32.0;
 
 /// Query with the sender's list of departed hosts, without their instances.
@@ -105,8 +105,8 @@ impl Departures {
         Some(departures_file::sort_and_limit_size(news))
     }
 
-    /// Sends a list to these members and merges their responses. Returns the names of those that
-    /// did not respond.
+    /// Sends the list of `departed` hosts to `members`, and merges their responses. Returns the
+    /// names of the members that did not respond.
     async fn sync_with_members(
         &self,
         members: Vec<Member>,
@@ -144,7 +144,8 @@ impl Departures {
     /// Declares that a dead host is gone for good: all agents treat it like one that has left.
     /// Returns the agents that have not confirmed this.
     pub async fn forget_dead_host(&self, dead: &DepartedHost) -> Vec<String> {
-        // This host's clock may be behind that of the agent that last heard from the dead host.
+        // Never date the new entry before the timestamps of the existing one. They may come from an
+        // agent whose clock is ahead of this host's.
         let since = now()
             .wall
             .max(dead.since)
@@ -169,7 +170,8 @@ impl Departures {
             .await
     }
 
-    /// Keeps the list in sync with peers, and stores it after each change and at `shutdown`.
+    /// Keeps the list of departed hosts in sync with peers, and stores it after each change and at
+    /// `shutdown`.
     pub async fn run_sync(self, directory: StateDirectory, seed: u64, shutdown: CancellationToken) {
         let exchange = async {
             tokio::join!(
@@ -250,7 +252,7 @@ impl Departures {
         }
     }
 
-    /// Clears the list when this host moves to another cluster.
+    /// Clears the list of departed hosts whenever this host moves to another cluster.
     async fn clear_on_cluster_change(&self) {
         let (own, mut members_rx) = (
             self.snapshot().hostname.clone(),
@@ -295,7 +297,8 @@ impl Departures {
             return;
         }
         let mut missing = self.gossip.lost_members().await;
-        // A member at the same address is that host under a new name.
+        // Skip a missing member if a live member has its address: that is the same host under a new
+        // name.
         missing.retain(|lost| {
             lost.failed.is_none() && members.iter().all(|member| member.addr != lost.addr)
         });
@@ -322,7 +325,8 @@ fn departed_without_instances(snapshot: &Snapshot) -> Vec<DepartedHost> {
     hosts.map(|host| host.without_instances()).collect()
 }
 
-/// Returns the entries that a peer with this list lacks, or has in an earlier version.
+/// Returns the departed hosts of `snapshot` that a peer's list, `theirs`, lacks or has in an older
+/// version.
 fn updates_for(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<DepartedHost> {
     let mut news = snapshot.departed.clone();
     for other in theirs {

@@ -53,10 +53,11 @@ const TEST_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// only one, and the rounds before detaching ask [`PEERS_BEFORE_DETACH`].
 const PEERS_PER_ROUND: usize = 3;
 const PEERS_BEFORE_DETACH: usize = 8;
-/// How long all tests must fail before a previously reachable host detaches. A new host detaches
-/// after two failed tests.
+/// How long all reachability tests must fail before a previously reachable host detaches (leaves
+/// gossip). A host that no peer has reached yet detaches after two failed tests.
 const OUTAGE_BEFORE_DETACH_MIN: Duration = Duration::from_secs(30);
-/// How long a host stays detached without a response from any member.
+/// How long a detached host's catalog may be stale, because no member responds, before the host
+/// rejoins gossip.
 const STALE_CATALOG_TIME_MAX: Duration = Duration::from_secs(60);
 /// Backoff between trial attempts to rejoin gossip while no member can test this host. The members
 /// log each failed attempt.
@@ -91,7 +92,8 @@ pub enum TestPurpose {
     Search,
 }
 
-/// The address and endpoints that a round tests. Any change triggers the next round.
+/// The gossip address and instance endpoints that peers test in a round. If they change, the next
+/// round starts early.
 #[derive(Debug, PartialEq, Eq)]
 struct TestTargets {
     address: SocketAddr,
@@ -120,8 +122,7 @@ pub struct AttachmentMachine {
 
     round: Option<TestRound>,
     round_number: usize,
-    /// The addresses that the last round tested. The next four fields hold that round's probe
-    /// counts, reports and end time, and the delay until the next round.
+    /// The addresses that the last round of reachability tests covered.
     tested: Option<TestTargets>,
     at_last_round: ProbeCounts,
     reports: ReportsByPeer,
@@ -320,8 +321,8 @@ impl AttachmentMachine {
         let count = match self.attachment {
             Member if is_routine => 1,
             Member => PEERS_PER_ROUND,
-            // Ask one peer that failed and one that succeeded again, so that the host stays partly
-            // reachable for as long as the fault lasts.
+            // Re-ask one peer whose last test failed and one whose last test succeeded. The results
+            // then stay mixed, and the host stays partly reachable while the fault lasts.
             PartlyReachable => {
                 for result in [true, false] {
                     let at = peers
@@ -340,7 +341,8 @@ impl AttachmentMachine {
                 PEERS_BEFORE_DETACH
             }
             Detached if self.seen.has_instances() => PEERS_PER_ROUND,
-            // A laptop stays detached permanently, so its test rounds have to be cheap.
+            // A detached host without instances, such as a laptop, may stay detached permanently.
+            // Ask only one peer, to keep its rounds cheap.
             Detached => {
                 peers.sort_by_key(|peer| !is_needed(peer));
                 1
@@ -367,8 +369,8 @@ impl AttachmentMachine {
         let unreaching = unreaching.map(|peer| peer.address).collect();
         self.actions.push_back(Action::Follow(unreaching));
         self.set_attachment(next, now);
-        // Without a report, the previous result stands. A broken path is forgotten once its peer is
-        // gone.
+        // If no peer reported, keep the published reports. The exception is a partly reachable
+        // host: its reports are cleared, so that a broken path is forgotten once the peer is gone.
         if !self.reports.is_empty() || before == PartlyReachable {
             self.actions
                 .push_back(Action::Publish(self.reports.clone()));
@@ -406,8 +408,9 @@ impl AttachmentMachine {
         let is_one_way = self.seen.counts.indicate_one_way_path(&self.at_last_ping);
         self.reports = reports.clone();
         if self.attachment != Detached {
-            // Some member must be able to detect when the fault ends. Go Sidecars cannot, and they
-            // also send no pings for a while after an address change.
+            // Missing pings count towards detaching only if some member can test this host, and so
+            // detect when the fault ends. Go Sidecars cannot, and they also send no pings for a
+            // while after an address change.
             let is_testable = !self.reports.is_empty() && self.seen.is_testable_when_detached();
             self.is_one_way = is_one_way && is_testable;
         }
@@ -438,10 +441,10 @@ impl AttachmentMachine {
         self.reached_by.insert(peer.to_owned());
     }
 
-    /// Whether a peer's successful test should be ignored. That is the case if neither the peer nor
-    /// this host has instances, and the instances are on a host that has never reached this one.
-    /// Otherwise laptops behind one NAT would keep each other in a cluster that declares them dead
-    /// over and over.
+    /// Whether a peer's successful test should be ignored because the path carries no service
+    /// traffic. This applies if neither the peer nor this host has instances, while a host that
+    /// does have instances has never reached this one. Without this rule, laptops behind one NAT
+    /// would reach each other and so stay in a cluster that declares them dead over and over.
     fn is_useless_path(&self, peer: &str, report: &ReachReport) -> bool {
         let is_beyond_nat = |(name, report): (&String, &ReachReport)| {
             !report.is_success()

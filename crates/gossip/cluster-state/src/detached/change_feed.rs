@@ -47,7 +47,7 @@ pub struct ChangeFeed {
 }
 
 impl ChangeFeed {
-    /// Creates the feed of this catalog.
+    /// Creates a feed that serves the catalog published on `view_rx`.
     pub fn new(view_rx: watch::Receiver<Arc<View>>) -> Self {
         Self {
             view_rx,
@@ -63,11 +63,13 @@ impl ChangeFeed {
         let _ = self.gossip.set(gossip);
     }
 
-    /// See [`memberlist::Delegate::long_poll`].
+    /// If `request` is a follower's long poll, returns a future that waits for a change or a
+    /// timeout. See [`memberlist::Delegate::long_poll`].
     pub(crate) fn hold_long_poll(&self, request: &Bytes) -> Option<BoxFuture<'_, bool>> {
         let position = FeedPosition::from_request(request)?;
         Some(Box::pin(async move {
-            // A follower would mistake a starting agent's incomplete catalog for the cluster's.
+            // Do not reply while this agent is still starting: the follower would mistake the
+            // incomplete catalog for the whole cluster's.
             let is_routing = self.view_rx.borrow().is_routing;
             let Some(gossip) = self.gossip.get().filter(|_| is_routing) else {
                 return false;
@@ -119,8 +121,8 @@ pub fn build_update(
 ) -> Message {
     let changed = base.and_then(|base| changed_records(base, catalog));
     let is_whole = changed.is_none();
-    // Include tombstones, since a follower that is still in gossip keeps records missing from a
-    // reply.
+    // A full reply includes tombstones. A follower that still takes part in gossip does not delete
+    // a record just because the reply lacks it.
     let all = || {
         Vec::from_iter(
             catalog
@@ -171,13 +173,15 @@ fn find_base_snapshot(
     same.or_else(|| alike.next()).cloned()
 }
 
-/// Returns the records that differ from `base`, as their origins wrote them; `None` if one has gone
-/// without a tombstone.
+/// Returns the records that have changed since `base`, as their own hosts announced them. Returns
+/// `None` if a live record has disappeared without a tombstone, which a list of changes cannot
+/// express.
 fn changed_records<'a>(base: &Snapshot, current: &'a Snapshot) -> Option<Vec<&'a Arc<Service>>> {
     let mut records = Vec::new();
     for InstanceDiff { before, after } in current.changes_since(base) {
         match after {
-            // A follower derives the tombstones of a dead host from the member table.
+            // Send the record as its host announced it. The follower derives the tombstones of a
+            // dead host itself, from the member table.
             Some(after) => records.extend(current.origin_record(&after.hostname, &after.id)),
             None if before.is_some_and(|before| !before.is_tombstone()) => return None,
             None => {}

@@ -40,8 +40,8 @@ use crate::{
     writer::{WriterCommand, now, suspend::boot_time},
 };
 
-/// Extra time allowed for a reply on top of the long-poll timeout. Nothing else reveals an
-/// unresponsive member, or a NAT that has dropped the connection.
+/// Extra time allowed for a reply on top of the long-poll timeout. This timeout is the only way to
+/// notice an unresponsive member, or a NAT that has dropped the connection.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a reply that may contain the whole catalog.
 const FULL_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,10 +51,10 @@ const FAILOVER_GRACE: Duration = Duration::from_secs(1);
 /// that the refresh of a record arrives before the record expires.
 const WHOLE_STATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two full resyncs caused by differing catalogs. Catalogs can differ
-/// permanently because of limits or clocks.
+/// permanently, because of per-host instance limits or wrong clocks.
 const FULL_RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(30);
-/// Delay after a reply with changes, and the extra delay per member if the reply included the
-/// member table.
+/// Delay before the next poll after a reply with changes. If the reply included the member table,
+/// [`POLL_DELAY_PER_MEMBER`] is added for each member.
 const POLL_DELAY: Duration = Duration::from_millis(50);
 const POLL_DELAY_PER_MEMBER: Duration = Duration::from_millis(3);
 /// How often to fetch gossip keys from members that do not report key changes, in seconds.
@@ -98,7 +98,8 @@ struct FollowedMember {
     /// Position in the member's change feed. Has no version until the first reply, so that the
     /// first request is not held.
     position: FeedPosition,
-    /// [`FeedPosition::keys`] at the last successful request for keys.
+    /// The member's key change counter ([`FeedPosition::keys`]) when this host last fetched the
+    /// gossip keys from it.
     keys_fetched: Option<u64>,
     /// Consecutive replies after which the catalogs differed. One is normal: the member table may
     /// be ahead of the records.
@@ -135,8 +136,8 @@ impl Follower {
         }
     }
 
-    /// Publishes whether the catalog is current. It is if this host receives gossip, or if `until`
-    /// (a time since boot, when the last reply expires) has not passed.
+    /// Publishes whether the catalog is up to date. That is the case if this host receives gossip,
+    /// or if the last reply has not expired. `until` is that reply's expiry, as a time since boot.
     fn publish_freshness(&self, until: Duration) {
         let is_current = self.attachment_rx.borrow().receives_gossip() || boot_time() < until;
         self.is_current_tx
@@ -195,9 +196,10 @@ impl Follower {
         let state = self.fetch_with_timeout(source).await?;
         let is_whole = source.apply_reply(&state)?;
         let is_same = self.merge(state).await;
-        // A stale catalog becomes current only if the hashes now match or the reply had all
-        // records. The latter counts even if the hashes differ, which they may do permanently. A
-        // current catalog stays current, as most differences disappear with the next reply.
+        // Decide whether this reply extends the time for which the catalog counts as up to date. A
+        // stale catalog needs matching hashes, or a reply with all records. A full reply is enough
+        // even if the hashes differ, since they may differ permanently. An up-to-date catalog
+        // accepts any reply, as most differences disappear with the next one.
         if is_same || is_whole || *self.is_current_tx.borrow() {
             let until = source.current_until(asked_at);
             *lock(current_until) = until;
@@ -232,8 +234,8 @@ impl Follower {
             // request, the interval has already passed.
             (asked_at + source.idle_reply_interval()).saturating_sub(boot_time())
         } else if source.position.members != before.members {
-            // Every membership change resends the whole table, so large clusters batch more changes
-            // per reply.
+            // Every membership change makes the member resend its whole member table. Wait longer
+            // in large clusters, so that one reply covers more changes.
             POLL_DELAY + POLL_DELAY_PER_MEMBER * self.gossip.members_changed().borrow().len() as u32
         } else {
             POLL_DELAY
@@ -331,10 +333,11 @@ impl FollowedMember {
         }
     }
 
-    /// Returns until when the latest reply keeps the catalog current. This allows for the next
-    /// request to fail and another member to respond.
+    /// Returns the time since boot until which the catalog counts as up to date after a reply. It
+    /// leaves enough time for the next request to fail and for another member to respond.
     fn current_until(&self, asked_at: Duration) -> Duration {
-        // A long transfer, or a suspend before the merge, does not make the content any newer.
+        // Estimate when the member produced the reply. The time is capped, because a long transfer
+        // or a suspend before the merge would make old content look new.
         let answered = boot_time().min(asked_at + LONG_POLL_TIMEOUT + REPLY_TIMEOUT);
         answered + self.idle_reply_interval() + REPLY_TIMEOUT + FAILOVER_GRACE
     }
@@ -345,7 +348,8 @@ impl FollowedMember {
         self.mismatches = if is_same { 0 } else { self.mismatches + 1 };
         if self.mismatches > 1 && boot_time() >= *repair_from {
             *repair_from = boot_time() + FULL_RESYNC_INTERVAL_MIN;
-            // A random root matches no catalog, which forces a full reply.
+            // Send a random digest root. It matches none of the member's snapshots, so the member
+            // replies with all records.
             self.position.root = rand::random();
             self.position.version = 0;
         }

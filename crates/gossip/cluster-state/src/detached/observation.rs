@@ -10,8 +10,9 @@ use crate::{
     reachability::{ReachReport, ReachTester, has_instances},
 };
 
-/// Number of acks without an incoming ping that indicates a one-way path. A member normally
-/// receives about as many pings as acks.
+/// Number of probes that peers must acknowledge, while none of their pings arrives, before this
+/// host assumes that the network works in only one direction. A member normally receives about as
+/// many pings as acks.
 const ACKS_WITHOUT_PING: u64 = 20;
 
 /// A snapshot of this host's gossip and catalog state.

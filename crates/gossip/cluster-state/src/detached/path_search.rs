@@ -16,7 +16,7 @@ const PEERS_PER_SEARCH_MAX: usize = 8;
 const URGENT_SEARCH_INTERVAL: Duration = Duration::from_secs(4);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Schedules the path searches.
+/// Schedules the searches for a working network path to dead or departed members.
 #[derive(Debug, Default)]
 pub(super) struct PathSearch {
     last: Option<Instant>,
@@ -48,7 +48,8 @@ impl PathSearch {
             name: lost.name.clone(),
             address: lost.addr,
         });
-        // Members in a stale member table may have detached in the meantime.
+        // While the catalog is stale, also ask the listed members: they may have detached since
+        // this host last got the member table.
         let outdated = seen.reachability_testers(true).filter(|_| !seen.is_current);
         let mut peers = Vec::from_iter(lost.chain(outdated));
         peers.retain(|peer| peer.address != seen.address && !seen.ran_other_software(&peer.name));
@@ -67,8 +68,8 @@ fn search_interval(seen: &AttachmentContext, is_reached: bool) -> Option<Duratio
     if is_alone || !seen.is_current || !is_reached && seen.has_instances() {
         return Some(URGENT_SEARCH_INTERVAL);
     }
-    // The dead member may have been the link between two parts of the cluster. Only the smaller
-    // part needs to search.
+    // Search if a member has died, since it may have been the only link between two parts of the
+    // cluster. Only the smaller part needs to search.
     let has_dead = seen.lost.iter().any(|lost| !lost.has_left);
     let is_minority = seen.members.len() <= seen.lost.len();
     (!is_reached || has_dead && is_minority).then_some(SEARCH_INTERVAL)

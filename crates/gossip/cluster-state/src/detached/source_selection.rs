@@ -30,8 +30,8 @@ pub struct SourceCandidates {
 }
 
 impl SourceCandidates {
-    /// Collects the members other than `us`. If any of them are `preferred`, only those are
-    /// suitable.
+    /// Collects the members other than this host (`us`). If any of them are in `preferred`, only
+    /// those count as suitable sources.
     pub fn new(us: &str, members: &[Member], preferred: &[SocketAddr]) -> Self {
         let others = members.iter().filter(|member| member.name != us);
         let all = Vec::from_iter(others.filter_map(|member| {
@@ -53,7 +53,8 @@ impl SourceCandidates {
     }
 }
 
-/// Selects the member to follow, based on the sources used so far.
+/// Selects the *source*, the member that this host polls for catalog changes, based on the sources
+/// used so far.
 #[derive(Debug, Default)]
 pub struct SourceSelector {
     last: Option<SocketAddr>,

@@ -18,7 +18,8 @@ const DRAINS_FILE: StateFile = StateFile {
     version: 1,
     // A drain takes a few hundred bytes.
     bytes_max: 4 << 20,
-    // The next agent takes drains from the cluster only if there is no file.
+    // A stale file is worse than none: the next agent falls back to the drains that the cluster
+    // knows only if the file is missing.
     kind: RetentionPolicy::MustBeFresh,
     loss_effect: "the agent restores only the drains that other hosts know about",
 };
@@ -41,7 +42,7 @@ pub struct StoredDrains {
 pub struct WriteStatus {
     /// The [`StoredDrains::revision`] that the agent tried to write.
     pub revision: u64,
-    /// Whether that revision is on disk.
+    /// Whether the write of `revision` succeeded.
     pub is_saved: bool,
 }
 

@@ -32,8 +32,8 @@ pub type InstanceKey = (String, String);
 /// Backoff between the two steps of an undrain (`Unknown`, then `Alive`). Starts at five gossip
 /// rounds, enough for all members to receive the first step.
 const UNDRAIN_STEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
-/// Maximum number of times the two steps of an undrain are tried. A peer that still reports
-/// `Draining` afterwards has not merely missed a step.
+/// Maximum number of times the two steps of an undrain (`Unknown`, then `Alive`) are announced. If
+/// a peer still reports `Draining` after that, lost messages are not the cause.
 const UNDRAIN_ROUNDS_MAX: u8 = 6;
 /// A drain from a previous run ends if its instance is not found within this time: the Docker
 /// daemon may start long after the agent.
@@ -41,7 +41,8 @@ const RESTORED_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time after startup for peers or NTP to correct the clock. Until then, a stored drain that
 /// appears long expired is kept.
 const CLOCK_SETTLE_TIME: Duration = Duration::from_secs(120);
-/// Maximum time between two checks of the wall clock: the monotonic one stops in suspend.
+/// Maximum time between two checks of a drain's end time against the wall clock. A timer alone is
+/// not enough, because the monotonic clock stops during a suspend.
 const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A command to drain or undrain an instance, or the whole host.
@@ -242,7 +243,8 @@ impl Drains {
         self.host.and_then(|drain| drain.remaining(now)) == Some(Duration::ZERO)
     }
 
-    /// Marks a restored drain's instance as found, possibly under a new name of this host.
+    /// Records that discovery has found the instance of a drain restored from disk. If this host
+    /// was renamed meanwhile, the drain moves to the instance's new key.
     pub(super) fn mark_found(&mut self, key: &InstanceKey) {
         let mut unclaimed = self.active.extract_if(.., |(host, id), drain| {
             drain.unclaimed_until.is_some() && *id == key.1 && *host != key.0
@@ -322,7 +324,7 @@ impl Drains {
         (over, steps)
     }
 
-    /// Time of the next [`Drains::take_due`].
+    /// When [`Drains::take_due`] must next be called.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let active = self.active.values().chain(&self.host);
         let active = active.flat_map(|drain| [drain.check_at, drain.unclaimed_until]);

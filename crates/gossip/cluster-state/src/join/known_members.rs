@@ -42,8 +42,8 @@ const MEMBERS_FILE: StateFile = StateFile {
 const MEMBERS_MAX: usize = 256;
 /// Maximum number of seed lists for which a cluster identity is stored.
 const CLUSTER_IDENTITIES_MAX: usize = 4;
-/// Delay before a write, to batch changes, and minimum time between two writes while the cluster ID
-/// is unchanged.
+/// Delay between a change of the members and writing the file, to batch changes. See also
+/// [`WRITE_INTERVAL_MIN`], the minimum time between two writes while the cluster ID is unchanged.
 const WRITE_DELAY: Duration = Duration::from_millis(300);
 const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
@@ -128,11 +128,12 @@ impl KnownMembers {
         }
     }
 
-    /// Removes the file of a host that has left its cluster for another one. The seeds may be the
-    /// same. Blocks.
+    /// Deletes `members.json` after this host has moved to another cluster. The file would
+    /// otherwise still count as valid if the seeds are unchanged. Blocks.
     pub fn delete_file(directory: &StateDirectory) {
         if let Some(path) = directory.path() {
-            // If removal fails, the members listed in the file will reject this host.
+            // A failure is harmless: the old cluster's members, which the file lists, will reject
+            // this host.
             let _ = fs::remove_file(path.join(MEMBERS_FILE.name));
         }
     }

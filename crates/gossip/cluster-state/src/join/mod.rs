@@ -211,7 +211,8 @@ impl Joiner {
                         self.remove_joined_errors().await;
                     }
                     Ok(()) = self.advertise_rx.changed() => {
-                        // The seeds may be reachable from the new address.
+                        // This host's address has changed. Retry at once, since the seeds may be
+                        // reachable from the new address.
                         backoff = JOIN_BACKOFF;
                         break;
                     }
@@ -344,8 +345,8 @@ impl Joiner {
 
         let has_peers = self.gossip.members_changed().borrow().len() > 1;
         let has_joined = (self.joined.iter()).any(|seed| has_peers || !self.own.contains(seed));
-        // The seeds in a stored join line were members when it was created, and nobody keeps them
-        // up to date.
+        // Hide seed errors if this host has peers and its seeds come from a stored join line. Those
+        // seeds were members when the line was created, and nobody keeps them up to date.
         let needs_seeds = !has_peers || self.seeds.line != Some(JoinLineSource::Stored);
         let problems = self.seed_errors.values().filter(|_| needs_seeds).cloned();
         let problems = problems.map(|problem| {

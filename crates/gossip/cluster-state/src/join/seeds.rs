@@ -69,7 +69,7 @@ impl SeedErrorKind {
     }
 }
 
-/// The source of a host's join line.
+/// Where a host's join line (the token from `sidecar invite` or `sidecar join-token`) comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JoinLineSource {
     /// The join line comes from `SIDECAR_JOIN`.
@@ -107,7 +107,8 @@ impl fmt::Display for Seed {
     }
 }
 
-/// The seeds, with the settings that remedies refer to.
+/// The configured seeds, plus the settings of this host that error messages mention in their
+/// suggested fixes.
 #[derive(Debug, Clone)]
 pub struct Seeds {
     /// The configured seeds.
@@ -124,12 +125,14 @@ pub struct Seeds {
 }
 
 impl Seeds {
-    /// Whether a seed has the port of an API, where connections succeed but gossip fails.
+    /// Whether a seed was configured with the HTTP API port instead of the gossip port. Connections
+    /// to that port succeed, but gossip fails.
     pub fn has_api_port(&self, seed: &Seed) -> bool {
         [self.api_port, API_PORT].contains(&seed.port) && seed.port != self.gossip_port
     }
 
-    /// Returns the problem of a seed that has failed with an error of this kind.
+    /// Builds the problem to report for a seed that could not be joined, with a fix that suits
+    /// `kind`.
     pub fn problem(&self, seed: &Seed, kind: SeedErrorKind, reason: impl ToString) -> Problem {
         use JoinErrorKind::*;
         use SeedErrorKind::*;

@@ -41,7 +41,8 @@ pub struct GrantorMachine {
     /// Time of the next one-second tick; `None` while there are no locks.
     tick_at: Option<Instant>,
     outstanding_probes: usize,
-    /// The holders whose machines have answered a probe in this second.
+    /// Lock holders whose agent is down, but whose machine has answered a probe during the current
+    /// tick.
     without_agent: BTreeSet<String>,
     actions: VecDeque<Action>,
 }
@@ -119,9 +120,11 @@ impl GrantorMachine {
     }
 }
 
-/// Whether the agent of a host is down, and its address has not passed to another member. A live
-/// agent renews the locks that it needs. A host that has left counts as gone, since
-/// `members --forget` has the same effect.
+/// Whether a lock holder's agent seems to be down while its machine may still run the job.
+///
+/// Returns `false` if the agent is alive, since it then renews the locks that it needs. Also
+/// returns `false` if another member has taken over the address, or if the host has left the
+/// cluster, which includes removal by `members --forget`.
 fn has_lost_agent(
     host: &str,
     address: SocketAddr,

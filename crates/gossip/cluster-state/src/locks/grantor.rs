@@ -99,8 +99,8 @@ impl Grantor {
         while let Some(action) = granting.poll() {
             match action {
                 Action::Store => {
-                    // If the write fails (the state directory reports that), renewals restore the
-                    // table.
+                    // A failed write needs no handling here. The state directory reports it, and
+                    // after a restart the holders' renewals rebuild the table.
                     self.directory
                         .save(LOCKS_FILE, LOCKS_FILE.encode(granting.table()));
                     self.changed.notify_one();
@@ -112,8 +112,9 @@ impl Grantor {
     }
 }
 
-/// Whether the machine accepts or actively refuses a connection. Gossip cannot tell a dead host
-/// from one whose job and proxy keep running without the agent.
+/// Whether the machine at `address` accepts or actively refuses a connection. This probe is needed
+/// because gossip cannot tell a dead machine from one whose job and proxy keep running without the
+/// agent.
 async fn is_machine_up(gossip: &Handle, address: SocketAddr) -> bool {
     match timeout(TICK_INTERVAL, gossip.connect(address)).await {
         Ok(Ok(_)) => true,

@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 
 use routes::View;
 
-/// Number of members that grant every lock. At least one of them still knows a lock after two
-/// others have joined or failed.
+/// Number of members, the first in name order, that are asked for every lock. With three, at least
+/// one of them still knows a lock after two members have joined or failed.
 const COMMON_GRANTOR_COUNT: usize = 3;
 
-/// The hosts to ask for one lock, by name. All hosts ask in this order, so two of them never wait
-/// for each other.
+/// The hosts to ask for one lock, sorted by name. All hosts ask in this order, which prevents
+/// deadlocks between two hosts that want the same lock.
 pub(super) type Grantors = BTreeMap<String, GrantorRole>;
 
 /// Whether each member supports locks, by name.
@@ -27,7 +27,8 @@ pub(super) type LockSupport = BTreeMap<String, bool>;
 pub(super) enum GrantorRole {
     /// The host has the data of this service, and must respond.
     Home(String),
-    /// The host must respond, since no host with the data of a dependency can grant the lock.
+    /// The host must respond. The common grantors have this role if there is no [`Self::Home`]
+    /// grantor.
     Required,
     /// The host need not respond, but a rejection from it counts.
     Optional,

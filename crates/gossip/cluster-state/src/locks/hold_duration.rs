@@ -36,8 +36,8 @@ pub(super) enum JobPhase {
 }
 
 impl LockDemand {
-    /// Records a grant. Each grant covers one start, since several commands may run the job at
-    /// once.
+    /// Records that the job's lock was granted. Several commands may run the job at once, so each
+    /// grant adds one expected start of the job.
     pub(super) fn record_grant(&mut self, job: &Job, now: Instant) {
         let is_awaited = self.start_by.is_some_and(|end| now < end);
         let earlier = if is_awaited { self.starts_due } else { 0 };

@@ -87,8 +87,8 @@ impl LockHolder {
         }
     }
 
-    /// Sends a request to a grantor. An error is a phrase that completes a sentence starting with
-    /// the grantor's name.
+    /// Sends a request to a grantor. An error text is displayed after the grantor's name, so it
+    /// must read as the rest of that sentence.
     async fn ask_grantor(
         &self,
         grantor: &str,

@@ -42,12 +42,12 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a job counts as waiting for its lock after the last attempt to acquire it. The job's
 /// lock container retries every second.
 const WAITING_JOB_TTL: Duration = Duration::from_secs(5);
-/// How often jobs that are not running are checked for possible overlaps with other hosts.
+/// How often jobs that are not running are checked for the risk of running on two hosts at once.
 const IDLE_JOB_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// How long after startup an agent leaves the previous agent's locks alone, as their jobs may be
 /// about to start.
 const LOCK_TAKEOVER_DELAY: Duration = Duration::from_secs(4);
-/// Maximum number of requests that wait for a round.
+/// Maximum number of API requests that may be queued, across all locks.
 const QUEUED_REQUESTS_MAX: usize = 256;
 
 /// A request from the local API to the lock holder.
@@ -169,8 +169,8 @@ impl HolderMachine {
         self.begin_due_rounds(seen);
     }
 
-    /// Handles the result of an [`Action::Ask`]. An error is a phrase that completes a sentence
-    /// starting with the grantor's name.
+    /// Handles the result of an [`Action::Ask`]. An error text is displayed after the grantor's
+    /// name, so it must read as the rest of that sentence.
     pub fn handle_response(
         &mut self,
         grantor: &str,
@@ -206,7 +206,9 @@ impl HolderMachine {
         }
     }
 
-    /// Finds the jobs that need a round without a request, and those that may overlap.
+    /// Scans this host's job containers. Tracks the lock of each running job, even without a
+    /// request, takes over the previous agent's locks when that is due, and warns about jobs that
+    /// may run on two hosts at once.
     fn scan_jobs(&mut self, seen: &LockContext) {
         self.scanned_at = seen.now;
         self.has_jobs = !seen.jobs.existing.is_empty();
@@ -409,7 +411,8 @@ impl JobLock {
         }
     }
 
-    /// Returns the outcome for the pending attempts if this response makes them fail.
+    /// Checks a grantor's response. Returns the failure to send to the waiting callers if another
+    /// host holds the lock or a required grantor did not respond; otherwise `None`.
     fn check_rejection(
         &self,
         grantor: &str,

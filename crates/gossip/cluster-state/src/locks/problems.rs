@@ -23,7 +23,7 @@ pub(super) fn is_deploy_lock(lock: &str) -> bool {
     lock.starts_with(DEPLOY_LOCK_PREFIX)
 }
 
-/// The kind of work that a lock is for.
+/// Returns the noun that messages use for the work a lock protects: a job or a deploy.
 fn work_kind(lock: &str) -> &'static str {
     if is_deploy_lock(lock) {
         "deploy"

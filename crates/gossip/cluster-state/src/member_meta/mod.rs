@@ -29,8 +29,8 @@ const FEATURE_LEVEL: u64 = 8;
 const TUNNELS_FIELD_PREFIX: &str = ",\"Tunnels\":";
 /// Start of the field with the fingerprint of the host's key.
 const HOST_KEY_FIELD_PREFIX: &str = ",\"HostKey\":\"";
-/// Start of the field with the cluster's identity, or zeros, and the hash of the seeds:
-/// `IDENTITY-HASH`, hexadecimal.
+/// Start of the `Cluster` field. Its value is `IDENTITY-HASH` in hexadecimal: the cluster's ID
+/// (zeros if there is none yet) and the hash of the seed list.
 const CLUSTER_FIELD_PREFIX: &str = ",\"Cluster\":\"";
 
 /// Reads and writes the cluster membership in this metadata format.
@@ -59,7 +59,7 @@ pub enum Feature {
     History,
     /// Responds to requests for the gossip keys.
     GossipKeys,
-    /// Supports the requests of [`crate::route_ack`] for routing.
+    /// Responds to the `confirm routing` requests of [`crate::route_ack`].
     RoutingAcks,
     /// Responds to traffic queries.
     Traffic,
@@ -67,8 +67,8 @@ pub enum Feature {
     WaitingClaims,
     /// Responds to the queries of [`crate::departures`].
     Departures,
-    /// Has a [`crate::detached::change_feed`], and tests the address of a host that is not a
-    /// member.
+    /// Supports detached hosts: serves a [`crate::detached::change_feed`], and runs reachability
+    /// tests for hosts that are not members.
     DetachedHosts,
     /// Responds to the queries of [`crate::data_homes`], and routes a stateful service to the host
     /// that holds its data.
@@ -110,7 +110,8 @@ pub struct MemberMeta<'a> {
     pub started: Option<Timestamp>,
     /// The announced version, which is only displayed; see [`Self::agent_version`].
     pub version: Option<Version<'a>>,
-    /// The feature level, announced in the JSON field `Queries`.
+    /// The feature level: a number that tells which [`Feature`]s the member supports. It is
+    /// announced in the JSON field `Queries`.
     pub level: u64,
     /// The member's cluster identity and the hash of its seeds.
     pub membership: Option<ClusterMembership>,
@@ -118,7 +119,8 @@ pub struct MemberMeta<'a> {
     pub tests_reach: bool,
 }
 
-/// The fields as JSON text, so that a value of another type affects only its own field.
+/// The metadata fields as raw JSON, so that one field of an unexpected type does not make the
+/// others unreadable.
 #[derive(Default, serde::Deserialize)]
 #[serde(rename_all = "PascalCase", bound(deserialize = "'de: 'a"))]
 struct RawFields<'a> {
@@ -136,8 +138,8 @@ struct RawFields<'a> {
 }
 
 impl<'a> RawFields<'a> {
-    /// Metadata that is empty, or a JSON object without this agent's `Generation`, comes from Go
-    /// Sidecar.
+    /// Parses the metadata and detects which software wrote it. Metadata that is empty, or a JSON
+    /// object without this agent's `Generation`, comes from Go Sidecar.
     fn parse(meta: &'a [u8]) -> (Kind, Self) {
         if meta.is_empty() {
             return (Kind::Go, Self::default());
@@ -252,8 +254,8 @@ impl<'a> MemberMeta<'a> {
             self.version
                 .map(|Version { number, commit }| format!(",\"Version\":\"{number}+{commit}\"")),
         );
-        // The fields are written in this order. Released agents find `TestsReach` only at the end,
-        // and `Started` only before a comma.
+        // Do not change this output order. Released agents search the text, and find `TestsReach`
+        // only at the end and `Started` only before a comma.
         for field in [
             tunnels,
             host_key,

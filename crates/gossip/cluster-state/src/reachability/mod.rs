@@ -87,7 +87,7 @@ impl ReachReport {
     }
 }
 
-/// The sender of a report, which need not be a member.
+/// The host that ran a reachability test and sent the report. It need not be a member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReachTester {
@@ -100,7 +100,8 @@ pub struct ReachTester {
 }
 
 impl ReachTester {
-    /// Describes the host that has this catalog and these members.
+    /// Builds this host's own description for the reports that it sends, from its catalog and
+    /// member list.
     pub fn from_catalog(catalog: &Snapshot, members: &[Member]) -> Self {
         let name = &*catalog.hostname;
         let own = members.iter().find(|member| member.name == name);
@@ -203,7 +204,7 @@ impl PeerQuery for ReachQuery {
     const TIMEOUT: Duration = REPORT_TIMEOUT;
     type Response = ReachReport;
 
-    /// The address travels as plain text, and the name in the header of the message.
+    /// Encodes only the address, as plain text. The sender's name is already in the message header.
     fn encode(&self) -> Bytes {
         self.address
             .map_or_else(Bytes::new, |address| address.to_string().into())
@@ -260,8 +261,8 @@ async fn test_reachability(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint
             })
         });
     }
-    // Use a full connection for gossip: members log a reset as an error, but recognise a connection
-    // without a message as a test.
+    // Test the gossip port with a normal connection that is closed cleanly. Members log a reset as
+    // an error, but recognise a connection without a message as a test.
     let gossip = connect_error(TcpStream::connect(address)).await;
     let mut instances: Vec<UnreachableEndpoint> =
         tests.join_all().await.into_iter().flatten().collect();
@@ -302,7 +303,8 @@ pub(crate) fn evaluate_reports(
 /// Returns the endpoints that a peer could not connect to, each once.
 pub(crate) fn unreachable_instances(reports: &ReportsByPeer) -> Vec<UnreachableInstance> {
     let mut instances: Vec<UnreachableInstance> = Vec::new();
-    // If other peers can connect, a failing peer's broken path explains its failures, so skip it.
+    // If some peers can reach this host, skip the reports of those that cannot. Their broken
+    // network path already explains why they cannot connect to the instances.
     let is_reachable = reports.values().any(ReachReport::is_success);
     let reports = reports.iter();
     for (peer, report) in reports.filter(|(_, report)| report.is_success() == is_reachable) {

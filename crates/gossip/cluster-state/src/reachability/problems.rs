@@ -67,8 +67,8 @@ pub(crate) fn for_detached_host(problem: Problem, has_instances: bool) -> Proble
     }
 }
 
-/// Returns the problem of `peers` that cannot connect to the host `own` while others can. They may
-/// differ from round to round, so only the cause names them.
+/// Builds the warning that `peers` cannot connect to the host `own`, although others can. The peers
+/// may differ from round to round, so they are left out of the summary line to keep it stable.
 pub(crate) fn inbound_paths_problem(
     peers: &[&String],
     own: &str,
@@ -121,8 +121,8 @@ fn udp_problem(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
     )))
 }
 
-/// Returns the problem of an instance that peers cannot connect to. The testing peer differs from
-/// round to round, so only the cause names it.
+/// Builds the problem for an instance that peers cannot connect to. The testing peer differs from
+/// round to round, so it is left out of the summary line to keep it stable.
 fn instance_problem(instance: &UnreachableInstance) -> Problem {
     let (service, id, endpoint) = (&instance.service, &instance.id, instance.endpoint);
     let (ip, port) = (shell_quote(&endpoint.ip().to_string()), endpoint.port());

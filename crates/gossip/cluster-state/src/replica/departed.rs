@@ -43,8 +43,9 @@ impl Replica {
         name: &str,
         last_heard: Option<Timestamp>,
     ) -> Vec<Arc<Service>> {
-        // A Go Sidecar writes tombstones for a host that it finds dead, and they may arrive before
-        // the notification of the death.
+        // If there is a Go Sidecar, also count instances whose tombstones are newer than the last
+        // contact. Go Sidecar writes tombstones for a host that it finds dead, and they may arrive
+        // before gossip reports the death.
         let has_go_peer = self.go_members.iter().any(|member| member != name);
         let buried_after = last_heard.filter(|_| has_go_peer);
         let host = self.snapshot().hosts.get(name);

@@ -14,8 +14,9 @@ use sys::backoff::Backoff;
 
 use super::{InstanceKey, Replica};
 
-/// Backoff between an address change and its reload. The first delay lets the record arrive. Delays
-/// grow so that a rotating DNS name does not reload every HAProxy in the cluster on each change.
+/// Backoff between an instance's address change and the Go Sidecar proxy reload that it triggers.
+/// The first delay gives the new record time to arrive. Delays grow so that a rotating DNS name
+/// does not reload every HAProxy in the cluster on each change.
 const RELOAD_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), RELOAD_DELAY_MAX);
 /// The maximum reload delay, and the time without a change that resets the backoff.
 const RELOAD_DELAY_MAX: Duration = Duration::from_secs(300);
@@ -74,7 +75,8 @@ impl GoReloads {
 }
 
 impl Replica {
-    /// Publishes one tombstone for all reloads that are due.
+    /// Makes Go Sidecars reload their proxies if a reload is due, by publishing a dummy tombstone.
+    /// One tombstone covers all due reloads.
     pub(super) fn reload_go_members(&mut self, now: Now) {
         let due = self.go_reloads.take_due(now.monotonic);
         // Skip removed instances: their real tombstone already triggers a reload.
@@ -82,8 +84,8 @@ impl Replica {
         let Some(moved) = moved.filter(|_| !self.go_members.is_empty()) else {
             return;
         };
-        // The tombstone keeps the name and proxy mode, since Go Sidecar may take a service's mode
-        // from a tombstone.
+        // Keep the service's real name and proxy mode in the dummy tombstone, since Go Sidecar may
+        // read a service's proxy mode from a tombstone.
         let tombstone = Service {
             id: format!(
                 "go-reload-{:x}",

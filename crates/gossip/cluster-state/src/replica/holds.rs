@@ -13,7 +13,7 @@ use super::{InstanceKey, Replica, key_of};
 
 /// How long a deploy's hold keeps traffic away from new instances unless it is renewed.
 const HOLD_TTL: Duration = Duration::from_secs(5);
-/// Maximum number of services with a hold.
+/// Maximum number of services whose new instances a deploy can keep out of traffic at one time.
 pub const HOLDS_MAX: usize = 256;
 
 /// A command that starts, renews or ends the hold on a service.
@@ -116,7 +116,8 @@ impl Replica {
         !has_substitute
     }
 
-    /// Whether a healthy instance can take the calls of one on this host.
+    /// Whether the healthy `instance` can take the traffic of the instances that this host has on
+    /// hold.
     fn can_substitute(&self, instance: &Service) -> bool {
         if instance.hostname != self.hostname {
             return !instance.traits.has_data() && !instance.lacks_tunnel();

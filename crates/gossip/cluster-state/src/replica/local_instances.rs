@@ -16,8 +16,9 @@ use super::{InstanceKey, RecordBroadcast, Replica, key_of};
 use crate::drains::DrainOperation;
 use health::LocalUpdate;
 
-/// Window after a crash in which other instances may have crashed too, while each host still saw
-/// the others' instances as alive.
+/// How long after a crash this instance can still become its service's last listed instance.
+/// Instances on several hosts may crash together, and each host then briefly sees the others as
+/// alive.
 const SIMULTANEOUS_CRASH_WINDOW: Duration = Duration::from_secs(2);
 
 /// Maximum number of names remembered for one container.
@@ -174,12 +175,12 @@ impl LocalInstance {
         self.can_serve || is_unsettled
     }
 
-    /// Whether `other` could replace this instance: it belongs to the same service or, after a
-    /// crash, to another service that claims one of this instance's ports. Otherwise the port would
-    /// stay with the crashed service forever.
+    /// Whether `other` could replace this instance. That requires that it belongs to the same
+    /// service. After a crash, an instance of another service that claims one of this instance's
+    /// ports qualifies too, so that the crashed service does not keep the port forever.
     ///
-    /// A service that was already waiting for the port before the crash is not a replacement.
-    /// Otherwise a restart loop would hand the port's clients to that service.
+    /// A service that was already waiting for the port before the crash does not qualify. Otherwise
+    /// a restart loop would hand the port's clients to that service.
     fn competes_with(&self, other: &Service) -> bool {
         if other.name == self.service.name {
             return true;
@@ -209,9 +210,10 @@ impl LocalInstance {
         }
     }
 
-    /// Whether this crashed instance should stay listed although `other` runs. Compose removes
-    /// containers that a project no longer wants, so a crashed one is replaced only by a successor
-    /// on this host. An instance with data never stays listed next to another instance.
+    /// Whether this crashed instance should stay listed although `other` is running. This applies
+    /// only to Compose services: Compose removes the containers that a project no longer wants, so
+    /// a crashed one is still wanted until a newer container on this host replaces it. An instance
+    /// with data never stays listed next to another instance.
     fn stays_listed_beside(&self, other: &Service) -> bool {
         let own = &self.service;
         let is_successor = other.hostname == own.hostname
@@ -234,7 +236,8 @@ impl LocalInstance {
 }
 
 impl Replica {
-    /// Whether the status of any instance is unknown both to its check and to the cluster.
+    /// Whether some local instance has no health check result yet, and no status known from the
+    /// cluster either.
     pub fn has_unknown_status(&self) -> bool {
         let unchecked = self.instances.iter().filter(|(_, own)| !own.checked);
         let mut records = unchecked.map(|((host, id), _)| self.state.record(host, id));
@@ -300,7 +303,7 @@ impl Replica {
         let refresh_at = now.monotonic + refresh_interval(&service.id);
         let previous = self.instances.get(&key);
         let previous_crash = previous.and_then(|own| own.crash);
-        // A crash that is reported again keeps its times.
+        // If the crash was reported before, keep the times recorded then.
         let crash = crashed_at.map(|ended| {
             previous_crash.unwrap_or(CrashedInstance {
                 ended,
@@ -340,7 +343,7 @@ impl Replica {
         }
         self.schedule_refresh(&key, refresh_at);
         if crashed_at.is_some() {
-            // A drain ends with the container.
+            // The container has exited, so its drain ends too.
             self.drains.forget(&key);
         }
         self.drains.mark_found(&key);
@@ -358,7 +361,8 @@ impl Replica {
         self.announce(&key, now);
     }
 
-    /// Whether peers need refreshes of this record.
+    /// Whether this record must be re-announced periodically so that peers do not expire it. That
+    /// is the case if a Go Sidecar is a member, or if the record has another host's name.
     pub(super) fn needs_refresh(&self, key: &InstanceKey) -> bool {
         !self.go_members.is_empty() || key.0 != self.hostname
     }
@@ -443,8 +447,8 @@ impl Replica {
         record.filter(|_| self.joined && !self.drains.is_in_first_undrain_step(&key))
     }
 
-    /// Writes tombstones for all instances that this host announces. The record of a crash stays,
-    /// so that the next agent can tell it from a stop.
+    /// Writes tombstones for all instances that this host announces, except crashed ones. Their
+    /// records stay, so that the next agent can tell a crash from a normal stop.
     pub fn deregister_all(&mut self, now: Now) {
         self.refreshes.clear();
         for (key, own) in std::mem::take(&mut self.instances).all {
@@ -454,8 +458,9 @@ impl Replica {
         }
     }
 
-    /// Resumes the drain of an instance that the cluster lists as draining. Called before this
-    /// agent first announces the instance: a check that has passed already would end the drain.
+    /// Resumes the drain of an instance that the cluster lists as draining. Call this before the
+    /// instance is first announced. Otherwise an instance that has already passed its health check
+    /// would be announced as alive, which ends the drain.
     pub(super) fn restore_drain(&mut self, key: &InstanceKey, now: Now) {
         let stored = self.state.record(&key.0, &key.1);
         if stored.is_some_and(|stored| {
@@ -490,7 +495,8 @@ impl Replica {
         if let Some(crash) = &mut own.crash
             && crash.settled_at.is_none()
         {
-            // A previous agent has seen that the container was stopped or replaced.
+            // A tombstone from the time of the crash or later means that a previous agent has
+            // already seen the container being stopped or replaced.
             let is_over = buried_at.is_some_and(|at| at >= crash.ended);
             let left = if is_over {
                 Duration::ZERO
@@ -549,8 +555,8 @@ impl Replica {
             // The last known status stands until the first check, so that a restart takes no
             // instance out of service.
             (Some(stored), false) if !was_draining => stored.status,
-            // Peers that this agent has not met yet may still route to the instance, and an unknown
-            // status would end that.
+            // Announce nothing yet. Peers that this agent has not met may still route to the
+            // instance, and would stop doing so if its status became `Unknown`.
             (None, false) if self.awaits_peers => return,
             (_, false) => Status::Unknown,
         };
@@ -597,8 +603,8 @@ impl Replica {
         }
     }
 
-    /// Writes the tombstone of a crashed instance. If it stayed listed for long, the reservation of
-    /// its ports has already expired.
+    /// Writes the tombstone of a crashed instance. If the crash is older than [`RESERVATION_TTL`],
+    /// the tombstone no longer reserves the instance's ports.
     fn write_crash_tombstone(&mut self, key: &InstanceKey, crash: CrashedInstance, now: Now) {
         let reserved_until = crash.settled_at.map(|at| at + RESERVATION_TTL);
         if reserved_until.is_none_or(|until| now.monotonic < until) {
@@ -616,9 +622,9 @@ impl Replica {
     /// stored record and any dropped tombstones. Peers would not accept an older one without asking
     /// this host to confirm it.
     ///
-    /// The timestamps of other instances' records are ignored. If this host is rolled back to Go
-    /// Sidecar, that uses the current time, and its records would lose against any that are dated
-    /// ahead.
+    /// The timestamp is not raised above those of other instances' records, so that as few records
+    /// as possible are dated in the future. After a rollback to Go Sidecar, which always uses the
+    /// current time, new records would lose against such records.
     pub(super) fn publish_record(&mut self, record: Service, now: Now, newer_than: Timestamp) {
         let stored = self.state.record(&record.hostname, &record.id);
         let stored = stored.map(|stored| stored.updated);

@@ -44,8 +44,8 @@ impl Replica {
         }
     }
 
-    /// Restores the loopback addresses in a local record if another host announces the same service
-    /// only on loopback.
+    /// Switches a local record's ports back to their loopback addresses if another host announces
+    /// the same service only on loopback. The module documentation explains why.
     pub(super) fn restore_loopback_ports(&self, record: &mut Service) {
         if self.loopback_ports.is_empty() || record.locality.is_none() {
             return;

@@ -69,7 +69,8 @@ use discovery::SourceName;
 /// rejects records with old timestamps.
 const GO_JOIN_REFRESH_WINDOW: Duration = Duration::from_secs(5);
 
-/// Maximum number of changes from one exchange that are gossiped on. If there are more, none is.
+/// Maximum number of changes from one state exchange that are relayed by gossip. If an exchange
+/// brings more, they are not relayed.
 const RELAYED_CHANGES_MAX: usize = 64;
 
 /// A record to broadcast to all members.
@@ -128,9 +129,9 @@ pub struct Replica {
     /// Members that take a ServicePort without waiting for its current owner: Go Sidecars and older
     /// agents.
     never_waiting: BTreeSet<String>,
-    /// Start of this agent, or end of the last name conflict. Older records under this host's name
-    /// were written by this host, or by a host that has gone. This can also apply to slightly newer
-    /// ones: see [`Replica::previous_run_until`].
+    /// Time since which no other host has used this host's name: the start of this agent, or the
+    /// end of the last name conflict. Older records under the name come from a previous run, or
+    /// from a host that has gone. Slightly newer ones may too; see [`Replica::previous_run_until`].
     sole_owner_since: Timestamp,
     name_conflict: Option<NameConflict>,
     /// This agent's start time as announced in its metadata, if the metadata had space for it.
@@ -138,9 +139,9 @@ pub struct Replica {
     uptime: Option<Uptime>,
     /// Newest timestamp issued or received for an own record since this host's time last went back.
     last_timestamp: Timestamp,
-    /// Newest timestamp issued before this host's clock last went back. A received record up to
-    /// this timestamp may be one of this host's own, relayed back by a peer, whatever has been
-    /// announced since.
+    /// Newest timestamp that this host issued before its clock last went back. A received record
+    /// that is not newer may be an echo: one of this host's own old records, relayed back by a
+    /// peer.
     echo_timestamp_max: Timestamp,
     /// Offset from this host's time to the cluster's time, against which peers' timestamps are
     /// validated.
@@ -150,12 +151,13 @@ pub struct Replica {
     /// Go Sidecar members, which need records to be refreshed periodically.
     go_members: BTreeSet<String>,
     go_reloads: GoReloads,
-    /// Whether the first join was tried: peers have then sent the last known records of this host.
+    /// Whether the first join was attempted. By then, reachable peers have sent the last records
+    /// that they know of this host.
     joined: bool,
     /// Whether a peer has sent a record of the previous agent of this host.
     has_previous_run: bool,
-    /// Whether peers that this agent has not met yet may still route to the instances of the
-    /// previous one.
+    /// Whether this agent is still waiting for restarting peers, which may still route to the
+    /// instances that the previous agent announced.
     awaits_peers: bool,
     /// Effects of the current input. The caller takes them after each input.
     pub(crate) effects: ReplicaEffects,
@@ -247,8 +249,8 @@ impl Replica {
         records.filter(|record| record.updated > self.sole_owner_since)
     }
 
-    /// Whether a peer has sent records from before the start of this agent, and of all agents that
-    /// started with it.
+    /// Whether a peer has sent records that predate the start of this agent, and of any agents that
+    /// restarted together with it. If so, the cluster's earlier state has survived the restart.
     pub(crate) fn has_records_from_before_start(&self) -> bool {
         let before = self.sole_owner_since.minus(PEER_RESTART_WAIT_MAX);
         self.has_previous_run
@@ -375,8 +377,8 @@ impl Replica {
     pub(crate) fn merge_fetched(&mut self, records: Vec<Service>, is_whole: bool, now: Now) {
         let listed: BTreeSet<InstanceKey> = records.iter().map(key_of).collect();
         for record in records {
-            // Treat the record as coming from its origin, which a detached host cannot ask for
-            // confirmation.
+            // Trust the record as if its own host had sent it. A detached host cannot ask that host
+            // to confirm a record.
             self.merge_remote_from(RecordAuthor::Origin, Arc::new(record), now);
         }
         if !is_whole {
@@ -500,14 +502,16 @@ impl Replica {
         Now { wall, ..now }
     }
 
-    /// Handles a correction of the cluster's time. `moved` is the difference, if it is large.
-    /// Returns whether readers see a change.
+    /// Handles a correction of the cluster's time. `moved` is the size of the jump, or `None` for a
+    /// small correction. Returns whether readers see a change.
     ///
-    /// Records timestamped beyond the new time could not be overridden, and hosts with the right
-    /// time have rejected them, so they are dropped. This host announces its own records again,
-    /// with timestamps that peers accept, even if these are lower than before. After a small
-    /// correction, and for tombstones in any case, it announces only the records that would be
-    /// lost.
+    /// Records that are now too far in the future are dropped: no update could override them, and
+    /// hosts with the right time have rejected them anyway.
+    ///
+    /// After a large jump, this host re-announces all its live records with timestamps that peers
+    /// accept, even if these are lower than before. After a small correction, it re-announces only
+    /// the records that were dropped. In both cases, a tombstone is re-announced only if it was
+    /// dropped.
     pub fn handle_clock_jump(&mut self, moved: Option<ClockOffset>, now: Now) -> bool {
         let limit = self.to_cluster_time(now).wall.plus(FUTURE_TIMESTAMP_MAX);
         let lost = |stored: &&Arc<Service>| stored.updated > limit;
@@ -554,7 +558,7 @@ impl Replica {
         self.effects.changes = changes;
     }
 
-    /// Time of the next [`Replica::tick`].
+    /// When [`Replica::tick`] must next be called.
     pub fn next_deadline(&self) -> Option<Instant> {
         let refresh = self.refreshes.first().map(|(at, _)| *at);
         let rivalry = self.name_conflict.map(|name_conflict| name_conflict.until);

@@ -21,8 +21,9 @@ use catalog::{
 
 use super::{InstanceKey, Replica, key_of};
 
-/// The other host counts as alive for this long after its last sign of life. Each of its state
-/// exchanges is such a sign: every 20 s, or every 2 min in a cluster of a thousand.
+/// How long another host with this host's name counts as alive after its last sign of life. Each of
+/// its state exchanges is such a sign. They occur every 20 s, or every 2 min in a cluster of a
+/// thousand hosts.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to wait for gossip to check whether another host has this name. The check takes 2 s.
 const CONFLICT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,8 +32,8 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of times per [`REFUTATIONS_WINDOW`] that this host refutes another host's live
 /// record of a local instance.
 const REFUTATIONS_MAX: u8 = 3;
-/// The window for [`REFUTATIONS_MAX`]. A host that keeps repeating its record is assumed to have a
-/// reason.
+/// The time window in which refutations count towards [`REFUTATIONS_MAX`]. If the other host
+/// repeats its record more often than that, this host gives in and accepts the record.
 const REFUTATIONS_WINDOW: Duration = Duration::from_secs(60);
 
 /// A conflict with another live host that uses this host's name.
@@ -130,8 +131,9 @@ impl Replica {
         since.plus(FUTURE_TIMESTAMP_MAX)
     }
 
-    /// Whether a live record that is newer than a tombstone is a delayed record from a previous
-    /// run. Another live host would respond to a tombstone with the current time, or with the next
+    /// Whether a live record that supersedes this host's tombstone is just a delayed record from a
+    /// previous run, rather than from another live host with this name. The timestamp tells them
+    /// apart: a live host would override the tombstone with the current time, or with the next
     /// timestamp after the tombstone's.
     fn is_from_previous_run(&self, record: &Service, now: Now) -> bool {
         let since = self.cluster_time_offset.translate(self.sole_owner_since);
@@ -141,12 +143,12 @@ impl Replica {
                 && record.updated <= self.min_timestamp_after_previous_run(now))
     }
 
-    /// Minimum timestamp for a tombstone that overrides a delayed record dated in the future. No
-    /// other record of the previous run is then newer, and a response to the tombstone is
-    /// recognisable by its timestamp.
+    /// Minimum timestamp for a tombstone that must override a future-dated record from a previous
+    /// run. No other record of that run can then supersede the tombstone, so a record that does
+    /// must come from another live host.
     ///
-    /// Other tombstones are not dated ahead like this. That would hide the instance for as long
-    /// after a rollback to Go Sidecar, which timestamps its records with the current time.
+    /// Other tombstones are not dated in the future. After a rollback to Go Sidecar, which uses the
+    /// current time, such a tombstone would hide the instance until its timestamp has passed.
     fn min_timestamp_after_previous_run(&self, now: Now) -> Timestamp {
         let above = self.previous_run_until().minus(FUTURE_TIMESTAMP_MAX / 2);
         above.min(self.plausible_timestamp_max(now))
@@ -188,7 +190,8 @@ impl Replica {
         }
         let stored = self.state.record(&key.0, &key.1).cloned();
         let Some(stored) = stored.filter(|_| self.joined || record.is_tombstone()) else {
-            // Not announced yet: the newest live record is the last state that the cluster knew.
+            // This agent has not announced the instance yet. Adopt the peer's record, since it is
+            // the last state that the cluster knew.
             self.apply_without_broadcast(record, now);
             self.announce(key, now);
             return;
@@ -200,8 +203,9 @@ impl Replica {
             && self.name_conflict.is_none()
             && self.drains.start_undrain_round(key, now)
         {
-            // A Go Sidecar has missed the undrain, and has changed the last announcement to
-            // `Draining`. It accepts newer timestamps.
+            // A Go Sidecar has missed the first step of the undrain, and has relayed this host's
+            // `Alive` record as `Draining`. Repeat the undrain with a newer timestamp, which Go
+            // Sidecar accepts.
             let restamped = Service {
                 updated: record.updated,
                 ..Service::clone(&stored)
@@ -215,8 +219,9 @@ impl Replica {
         }
         if stored.differs_materially(&record) {
             if self.should_accept_conflicting_record(key, &record, now) {
-                // Several hosts may announce instances of a third host. The next refresh shows
-                // which one is right.
+                // Report a name conflict only for records under this host's own name. Several hosts
+                // may legitimately announce the instances of a third host, and the next refresh
+                // then shows which record is right.
                 if key.0 == self.hostname {
                     self.effects.foreign.push(record.clone());
                     self.name_conflict_noticed(now);
@@ -231,8 +236,8 @@ impl Replica {
         }
     }
 
-    /// Whether this record is from a previous run and shows that the same instance is older than
-    /// known.
+    /// Whether `record` is a previous run's record of the same local instance, with an earlier
+    /// creation time than this agent knows.
     pub(super) fn is_older_than_known(&self, key: &InstanceKey, record: &Service) -> bool {
         let is_former = !record.is_tombstone() && record.updated <= self.previous_run_until();
         let own = self.instances.get(key).filter(|_| is_former);
@@ -247,9 +252,9 @@ impl Replica {
         })
     }
 
-    /// Whether to accept another host's live record of an instance of this host: refutations have
-    /// not helped, or another live host of this name is known and must be assumed to stand by the
-    /// record.
+    /// Whether to accept, rather than refute, another host's conflicting live record of a local
+    /// instance. This host gives in after [`REFUTATIONS_MAX`] refutations, or at once if another
+    /// live host is known to use its name. Otherwise this call counts one refutation.
     fn should_accept_conflicting_record(
         &mut self,
         key: &InstanceKey,
@@ -274,9 +279,9 @@ impl Replica {
         false
     }
 
-    /// Returns a timestamp above all those issued before this host's clock went back, within the
-    /// limit that peers accept. With it, this host's own old records, and responses to the new one,
-    /// are not mistaken for records of another host.
+    /// Returns the timestamp that a new record must exceed to supersede everything this host issued
+    /// before its clock went back, capped at what peers accept. This keeps this host's own old
+    /// records, and peers' responses to the new record, from being mistaken for another host's.
     fn min_timestamp_after_reset(&self, now: Now) -> Timestamp {
         self.echo_timestamp_max
             .min(self.plausible_timestamp_max(now))
@@ -301,8 +306,8 @@ impl Replica {
         if stored.is_some_and(|stored| !record.supersedes(stored)) {
             return;
         }
-        // A tombstone written by this host would still be stored, unless it has expired or was
-        // dropped.
+        // Check whether this host may have deleted the instance earlier and no longer has the
+        // tombstone, because it has expired or was dropped.
         let forgotten = stored.is_none()
             && (record.updated < now.wall.minus(TOMBSTONE_LIFESPAN)
                 || self.snapshot().newest_dropped_tombstone(&self.hostname)

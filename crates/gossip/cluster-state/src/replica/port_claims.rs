@@ -9,8 +9,9 @@ use routes::{ClaimCheckResult, LocalClaimState, LocalClaimant, LocalClaims, Work
 
 use super::{InstanceKey, LocalInstance, Replica, key_of};
 
-/// Maximum number of rounds in one review. An announcement can affect another local claim: one
-/// gives way, the next takes the port, and a third records the new holder.
+/// Maximum number of passes in one call of [`Replica::review_claims`]. Several are needed because
+/// one decision can trigger another: a service gives up a port, a second one takes it, and a third
+/// records the new holder.
 const CLAIM_REVIEW_ROUNDS_MAX: usize = 8;
 
 impl Replica {
@@ -37,7 +38,8 @@ impl Replica {
         self.local_claims.set_host(host);
     }
 
-    /// Sets whether a member runs software whose port claims never wait.
+    /// Records whether a member takes ServicePorts without waiting for their current owner, as Go
+    /// Sidecars and older agents do.
     pub fn set_member_claims_never_wait(&mut self, name: &str, never_waits: bool) {
         if never_waits {
             self.never_waiting.insert(name.to_owned());
@@ -53,8 +55,9 @@ impl Replica {
         for _ in 0..CLAIM_REVIEW_ROUNDS_MAX {
             let mut due = BTreeSet::from_iter(self.local_claims.take_due(now.monotonic));
             for change in &self.effects.changes[observed..] {
-                // A static instance is identified only by its record, so this tombstone may be for
-                // one that the previous agent announced.
+                // Treat the tombstone of a static instance as the end of that instance, even if
+                // only the previous agent announced it. A static instance is identified by its
+                // record alone.
                 if change.service.is_tombstone() && static_file::is_static_record(&change.service) {
                     self.local_claims.record_instance_end(
                         &change.service,
@@ -121,15 +124,16 @@ impl Replica {
             let (service, protocol, port) = (claim.service.clone(), claim.protocol, claim.port);
             records.extend(self.state.claimants(ClaimantGroup::OfService(service)));
             records.extend(self.state.claimants(ClaimantGroup::Holding(protocol, port)));
-            // Of the conflicting claims that are waiting, only one needs to be found. Take one more
-            // than there are local claimants, since a local claimant's record under its former name
-            // may look like a conflicting claim.
+            // It is enough to find one waiting claim that conflicts. Take one more than the number
+            // of local claimants, because a local instance's record under its former name may look
+            // like a conflicting claim too.
             let waiting = self.state.claimants(ClaimantGroup::Waiting(protocol, port));
             let rivals = waiting.filter(|record| self.local_claims.conflicts_with(record, claim));
             records.extend(rivals.take(own.len() + 1));
         }
-        // The service that holds the port gets no precedence if it was merely faster in a
-        // simultaneous start, or if its host never waits for ports itself.
+        // The current holder of a port normally keeps it. It gets no such precedence if it was
+        // merely faster when several hosts started together, if it runs on this host, or if its
+        // host takes ports without ever waiting.
         let has_other_hosts = records
             .iter()
             .any(|record| record.hostname != self.hostname);

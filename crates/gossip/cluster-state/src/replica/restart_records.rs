@@ -18,15 +18,16 @@ use catalog::{Now, Service, Status, Timestamp};
 
 use super::{Replica, key_of};
 
-/// A start time further in the future than this comes from a wrong clock, and says nothing about a
-/// record's age.
+/// How far in the future an agent's announced start time may be. A later one comes from a wrong
+/// clock, and is not used to decide whether records are outdated.
 const START_AHEAD_MAX: Duration = Duration::from_secs(5);
 
 /// This agent's start time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AgentStart {
     pub(super) time: Timestamp,
-    /// When the cluster's time reaches the start time, if this host's clock was ahead.
+    /// The instant at which the cluster's time will reach `time`. Set only if `time` is in the
+    /// future, because this host's clock was ahead.
     pub(super) due: Option<Instant>,
 }
 

@@ -14,15 +14,16 @@ use crate::drains::InstanceKey;
 /// Backoff before a request is repeated.
 const REQUEST_RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
-/// Maximum number of requests per burst, and the time between bursts. Limited because all responses
-/// return to this host.
+/// Maximum number of confirmation requests sent per [`BURST_INTERVAL`]. The rate is limited because
+/// all responses return to this one host.
 const BURST_REQUESTS_MAX: usize = 64;
 const BURST_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of concurrent confirmation queries. Further ones finish immediately, unconfirmed.
 const CONCURRENT_QUERIES_MAX: usize = 64;
 /// Maximum unanswered requests of peers; beyond that the oldest is dropped.
 const PENDING_ACKS_MAX: usize = 1024;
-/// Lifetime of an unanswered request. A peer that still waits repeats it.
+/// How long this host keeps a peer's request that it cannot confirm yet. A peer that is still
+/// waiting sends the request again.
 const PENDING_ACK_LIFESPAN: Duration = Duration::from_secs(10);
 
 /// The other members involved in a confirmation query. By default there are none.
@@ -64,8 +65,8 @@ struct AckQuery {
     subject: AckSubject,
     began: Instant,
     until: Instant,
-    /// Whether sending the requests has begun, which waits until the record to confirm has its
-    /// final status.
+    /// Whether this host has started to send the requests. It starts only once the record to
+    /// confirm has its final status.
     is_asked: bool,
     /// Agents that have not responded, each with the time of the next request and its backoff.
     unanswered: BTreeMap<String, (Instant, Backoff)>,
@@ -135,8 +136,8 @@ impl RouteAcks {
         now: Instant,
     ) {
         let mut unanswered = BTreeMap::new();
-        // This host must confirm too, but needs no request, so schedule its entry for the query's
-        // deadline.
+        // This host must confirm too, but is never sent a request. Set the time of its next request
+        // to the query's deadline, so that none becomes due.
         unanswered.insert(us.to_owned(), (now + within, REQUEST_RETRY_BACKOFF));
         for name in peers.to_ask {
             unanswered.insert(name, (now, REQUEST_RETRY_BACKOFF));
@@ -210,8 +211,8 @@ impl RouteAcks {
         &self.routed
     }
 
-    /// Returns the messages that are due. `settled` returns the record of
-    /// an own instance once it has its final status; `lookup` returns any record.
+    /// Returns the messages and query results that are due. `settled` returns the record of a local
+    /// instance once it has its final status. `lookup` returns the state of any record.
     pub(crate) fn poll(
         &mut self,
         snapshot: &Snapshot,
@@ -280,7 +281,8 @@ impl RouteAcks {
                     to: us.to_owned(),
                     number: *number,
                     expected,
-                    // The request to this host itself is not repeated.
+                    // Keep this entry for the whole query. Unlike a peer's request, it is never
+                    // sent again.
                     until: inquiry.until,
                     version: None,
                 });
@@ -319,7 +321,7 @@ impl RouteAcks {
         }
     }
 
-    /// Time of the next [`RouteAcks::poll`] without an event.
+    /// When [`RouteAcks::poll`] must next be called, even if no event arrives.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let inquiries = self.queries.values().flat_map(|inquiry| {
             let due = inquiry.unanswered.values().map(|request| request.0).min();

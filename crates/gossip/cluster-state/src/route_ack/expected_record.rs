@@ -1,4 +1,5 @@
-//! The condition under which a host confirms one record. Pure.
+//! Decides whether this host's catalog and routes reflect a record well enough to confirm it to the
+//! asking host. Pure.
 
 use catalog::{Service, Timestamp};
 

@@ -70,7 +70,7 @@ pub enum AckSubject {
 }
 
 impl AckSubject {
-    /// Whether the hosts have to route to an instance of the snapshot's own host.
+    /// Whether the query asks hosts to confirm that they route to an instance on this host.
     pub(super) fn requires_routes_to_this_host(&self, snapshot: &Snapshot) -> bool {
         let host = &*snapshot.hostname;
         match self {
@@ -110,7 +110,8 @@ pub struct RoutedState {
     pub version: u64,
     /// ServicePorts that the data plane cannot serve, such as those used by other processes.
     pub unserved: Arc<BTreeSet<PortKey>>,
-    /// Instances that are left out of a route, by the routes themselves or by the data plane.
+    /// Instances that get no traffic on some route, because route derivation or the proxy excluded
+    /// them.
     pub left_out: Arc<BTreeSet<InstanceKey>>,
 }
 

@@ -16,9 +16,10 @@ impl ClusterMachine {
     /// Starts asking all agents for confirmations. The result is an [`Action::Applied`] with the
     /// returned number, after `within` at the latest.
     ///
-    /// Confirmations cannot reach a detached host, so it normally asks only itself. The exception
-    /// is a wait for its own instances to be routed, including after an undrain. That wait must
-    /// fail; otherwise a deploy would go on to stop the instances that the cluster still uses.
+    /// Peers cannot send confirmations to a detached host, so such a host normally asks only
+    /// itself. It does ask its peers if the query is whether they route to its own instances,
+    /// including after an undrain. That query then times out, as it should: otherwise a deploy
+    /// would go on to stop the instances that the cluster still uses.
     pub fn start_ack_query(
         &mut self,
         subject: AckSubject,

@@ -16,8 +16,9 @@ use crate::{
 pub const SUSPEND_BEFORE_RESYNC: Duration = Duration::from_secs(3600);
 
 impl ClusterMachine {
-    /// Sets the total time that the machine has been suspended since the start, where the monotonic
-    /// clock stops in suspend. Must be called before the next input after it has grown.
+    /// Sets the total time that the machine has been suspended since the agent started, which the
+    /// monotonic clock does not count. Whenever the total has grown, call this before the next
+    /// input.
     pub fn set_suspended_total(&mut self, total: Duration) {
         self.clock.set_suspended_total(total);
     }
@@ -33,7 +34,8 @@ impl ClusterMachine {
         if reading.went_back || reading.moved.is_some() {
             let is_visible = self.replica.handle_clock_jump(reading.moved, now);
             if reading.moved.is_some() || is_visible {
-                // The next exchange brings records that were dropped now or rejected before.
+                // Request a state exchange, to get the records that the clock change has just
+                // dropped or that the wrong time had rejected.
                 self.sync_scheduler
                     .request_sync_until_answered(now.monotonic);
             }
@@ -48,15 +50,16 @@ impl ClusterMachine {
         now
     }
 
-    /// Handles a pause of this process or its machine.
+    /// Handles a pause of this process or its machine. Pauses add up until a state exchange finds
+    /// no difference. Once they reach [`SUSPEND_BEFORE_RESYNC`], all records of other hosts are
+    /// dropped.
     ///
-    /// Records that peers have deleted and forgotten meanwhile are still alive here. Peers that
-    /// received them from this host would revive them, so all records of other hosts are dropped.
-    /// Until a peer sends them again, one round trip later, readers see this host's own services
-    /// alone. That is safer than stale routes: a client that finds no instance retries, while an
+    /// The reason is that peers may have deleted some of these records and expired the tombstones
+    /// meanwhile. Sending the records to those peers would revive them.
+    ///
+    /// Until a peer resends the records, one round trip later, readers see only this host's own
+    /// services. That is safer than stale routes: a client that finds no instance retries, while an
     /// address from hours ago may belong to another service now.
-    ///
-    /// Short pauses add up until an exchange finds no difference.
     fn handle_pause(&mut self, pause: Duration, now: Now) {
         self.paused_total += pause;
         if self.paused_total < SUSPEND_BEFORE_RESYNC {

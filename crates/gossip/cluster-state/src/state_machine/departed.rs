@@ -1,4 +1,4 @@
-//! Inputs about hosts that have died or left.
+//! State machine inputs that concern hosts that have died or left the cluster.
 
 use catalog::{DepartedHost, Now};
 
@@ -13,8 +13,8 @@ impl ClusterMachine {
         self.apply_effects(now);
     }
 
-    /// Handles the move of this host to another cluster, whose members have nothing to do with the
-    /// departed ones.
+    /// Forgets the departed hosts after this host has moved to another cluster, since they belong
+    /// to the old one.
     pub fn cluster_changed(&mut self) {
         self.replica.clear_departed();
     }

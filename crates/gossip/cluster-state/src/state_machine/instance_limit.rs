@@ -1,8 +1,9 @@
-//! Quota for the instances that this agent announces, by the name of their host. Pure.
+//! Limits how many instances and ports this agent announces under each host name. Pure.
 //!
-//! Receivers enforce the same limits, but older agents and Go Sidecars do not. So the excess never
-//! leaves this host: an instance beyond the limit of ports is announced without ports, and one
-//! beyond the limit of instances not at all. Instances that are announced keep their share.
+//! Agents enforce the same limits on the records that they receive, but older agents and Go
+//! Sidecars do not. So the excess never leaves this host: an instance over the port limit is
+//! announced without ports, and one over the instance limit is not announced at all. Instances that
+//! are already announced keep their share of the quota.
 
 use std::{
     collections::BTreeMap,
@@ -13,8 +14,8 @@ use catalog::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, HostLoad, Service};
 use health::LocalUpdate;
 use problem::Problem;
 
-/// Delay between the removal of an instance and admitting waiting ones in its place, since those
-/// may be about to be removed too.
+/// Delay between the removal of an instance and giving its quota to waiting instances. The waiting
+/// instances may be about to be removed too.
 const ADMISSION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Enforces the per-host limits of instances and ports on the instances that this agent announces.

@@ -59,7 +59,8 @@ const LOG_INTERVAL_MIN: Duration = Duration::from_secs(600);
 /// After this many joins, this host starts extra state exchanges until one finds both member tables
 /// equal. Gossip alone can miss some joins in a burst, on either side.
 const JOINS_BEFORE_SYNC: usize = 8;
-/// Delay of the first extra exchange. Most of the joins arrive within this time.
+/// Delay before the first extra state exchange after a burst of member joins. Most joins of a burst
+/// arrive within this time.
 const EXTRA_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of names whose conflicts are reported.
@@ -254,7 +255,7 @@ impl ClusterMachine {
         std::mem::take(&mut self.actions)
     }
 
-    /// Time of the next [`ClusterMachine::tick`].
+    /// When [`ClusterMachine::tick`] must next be called.
     pub fn next_deadline(&self) -> Option<Instant> {
         let deadlines = [
             self.replica.next_deadline(),
@@ -375,7 +376,8 @@ impl ClusterMachine {
         self.returning_peers.is_some()
     }
 
-    /// Completes the startup steps whose records have arrived.
+    /// Ends the startup waits, for the first join and for restarting peers, if their records have
+    /// arrived or they have timed out.
     fn complete_start(&mut self, now: Now) {
         self.complete_join(now);
         let replica = &self.replica;
@@ -509,7 +511,8 @@ impl ClusterMachine {
         }
     }
 
-    /// Handles two live hosts with one name: the listed one, and another that is ignored.
+    /// Handles two live hosts that use the same name. Gossip keeps the one at `existing` as the
+    /// member, and ignores the one at `claimed`.
     fn handle_name_conflict(
         &mut self,
         name: &str,
@@ -549,8 +552,8 @@ impl ClusterMachine {
         self.quota.problems(self.replica.overloaded_hosts())
     }
 
-    /// Carries out what the replica has decided: writes log lines and counts, and turns the rest
-    /// into actions.
+    /// Carries out the replica's pending effects: writes log lines, updates counters, and queues
+    /// the rest as actions.
     fn apply_effects(&mut self, now: Now) {
         self.replica.enforce_limits(now);
         self.limit_problems.set(self.limit_problems());
@@ -594,7 +597,8 @@ impl ClusterMachine {
         let mut unconfirmed: BTreeMap<String, Vec<Arc<Service>>> = BTreeMap::new();
         for (record, why) in effects.rejected {
             if why == RecordRejection::TooManyInstances {
-                // Already reported as a problem of that host.
+                // Do not log this: the exceeded instance limit is already reported as a problem of
+                // the record's host.
                 continue;
             }
             if matches!(why, RecordRejection::Unconfirmed(_)) {
@@ -616,9 +620,10 @@ impl ClusterMachine {
             }
         }
         for (host, records) in unconfirmed {
-            // Ask the records' own host whether these instances exist. The sync brings the records
-            // of those that do. For the others, that host writes new tombstones, since the peer
-            // that relayed the records may have missed the first ones.
+            // Ask the host of these unconfirmed records whether the instances still exist. The
+            // queued state exchange brings the records of those that do. Sending the records makes
+            // the host write new tombstones for the rest, since the peer that relayed them may have
+            // missed the first tombstones.
             if self.is_agent(&host) && self.sync_scheduler.enqueue(&host, now.monotonic) {
                 self.send_records(&host, &records);
             }

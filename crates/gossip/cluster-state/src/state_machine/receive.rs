@@ -19,8 +19,9 @@ use crate::{
 /// In a cluster with more members than this, a joining agent requests missing records from a member
 /// other than its seed.
 const SEED_SYNC_MEMBERS_MAX: usize = 64;
-/// Minimum time between member table exchanges triggered by replies, from any sender. Slightly less
-/// than the time between extra state exchanges.
+/// Minimum time between two member table exchanges that replies trigger, whichever peers send them.
+/// It is slightly less than the interval of extra state exchanges, so that each of those can
+/// trigger one.
 const TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
 
 impl ClusterMachine {
@@ -119,7 +120,8 @@ impl ClusterMachine {
         {
             now = self.record_peer_clock(&head, now);
             let records = self.decode_records(&records, now);
-            // A host in gossip may know of hosts that the sender cannot reach.
+            // Only a detached host drops the records that a full reply lacks. A host that takes
+            // part in gossip may know of hosts that the sender cannot reach.
             let is_complete = is_whole && attachment == Attachment::Detached;
             self.replica.merge_fetched(records, is_complete, now);
             root = Some(position.root);
@@ -127,7 +129,8 @@ impl ClusterMachine {
             self.handle_remote_state(state, false, now);
         }
         self.apply_effects(now);
-        // The sender includes this host's records only while it lists this host as alive.
+        // Compare the sender's digest both with and without this host's records. The sender
+        // includes them only while it lists this host as alive.
         let own_roots = [
             self.snapshot().digest_root_of_other_hosts(),
             self.snapshot().digest.root(),
@@ -155,7 +158,8 @@ impl ClusterMachine {
         let now = self.record_peer_clock(&head, now);
         let from = head.from.as_str();
         match message {
-            // These are answered on the connection of the request.
+            // These requests and replies travel on the request's own connection, and are handled
+            // there.
             Message::Root { .. }
             | Message::Follow { .. }
             | Message::News { .. }
@@ -185,12 +189,12 @@ impl ClusterMachine {
                     anti_entropy::respond_to_want(self.snapshot(), hosts, self.own_clock);
                 self.send(from, messages);
             }
-            // The sender may belong to a cluster that this host has left. A genuinely new member
-            // repeats the exchange with its member table.
+            // Ignore records from a non-member, which may belong to a cluster that this host has
+            // left. A genuinely new member repeats the exchange with its member table.
             Message::Offer { .. } | Message::Answer { .. }
                 if !self.snapshot().members.contains_key(from) => {}
-            // Both sides keep the newer version of each record, and return those that the other has
-            // in an older one.
+            // Merge the offered records, and reply with those that the sender lacks or has in an
+            // older version.
             Message::Offer { buckets, records } => {
                 let records = self.decode_records(&records, now);
                 let better = self.replica.merge_offer(from, &buckets, records, now);
@@ -231,8 +235,8 @@ impl ClusterMachine {
             }
         }
         if matches!(message, Message::Same { .. }) {
-            // Reset this before reading the peer's clock: that may reveal a new suspend, after
-            // which the records may differ again.
+            // The catalogs are equal, so earlier pauses no longer matter. Reset the total before
+            // reading the peer's clock, because that reading may reveal a new suspend.
             self.paused_total = Duration::ZERO;
         }
     }
@@ -250,8 +254,8 @@ impl ClusterMachine {
         let ours = self.replica.snapshot();
         let differing = ours.digest.differing_buckets(&digest);
         let many_differ = differing.len() > anti_entropy::NORMAL_DIFFERING_BUCKETS_MAX;
-        // If the peer keeps more records of a host over its instance limit than this host does, no
-        // exchange can remove the difference.
+        // Do not retry while some host is at its instance limit. The peer may keep more of that
+        // host's records than this host does, and no exchange can remove that difference.
         let is_lasting = self
             .replica
             .overloaded_hosts()

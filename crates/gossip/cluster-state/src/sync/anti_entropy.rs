@@ -7,24 +7,24 @@
 //! B → A  same                                              (reply: the exchange ends here)
 //!    or  digest    a hash for each of 1,024 buckets
 //! A → B  offer     the differing buckets, and A's live records in them
-//! B → A  answer    B's records in those buckets that A lacks or has in an older version
-//! A → B  answer    A's newer versions of those records, if it has any
+//! B → A  records   B's records in those buckets that A lacks or has in an older version
+//! A → B  records   A's newer versions of those records, if it has any
 //! ```
 //!
 //! If more than 8 buckets differ, as for a joining agent or after a partition, they contain nearly
 //! all records. Then A responds to the digest with per-host hashes instead of an offer:
 //!
 //! ```text
-//! A → B  outline   for each host, dead or alive, a hash of A's records of it
-//! B → A  want      the hosts for which A has other or more records
-//!        answer    B's live records of hosts for which B has other or more records
-//! A → B  answer    the records that B wants and, as above, A's newer versions of B's records
+//! A → B  host digests  for each host, dead or alive, a hash of A's records of it
+//! B → A  want hosts    the hosts for which A has other or more records
+//!        records       B's live records of hosts for which B has other or more records
+//! A → B  records       the records that B wants and, as above, A's newer versions of B's records
 //! ```
 //!
-//! Offers and answers travel as stream messages, in batches. A receiver that holds a newer version
-//! of a record sends it back, tombstones included, so a host that was suspended cannot revive
-//! deleted records. Each step is an ordinary merge: lost, duplicated or late messages do no harm,
-//! and the next exchange starts afresh.
+//! `offer` and `records` messages travel by stream, in batches. A receiver that holds a newer
+//! version of a record sends it back, tombstones included, so a host that was suspended cannot
+//! revive deleted records. Each step is an ordinary merge: lost, duplicated or late messages do no
+//! harm, and the next exchange starts afresh.
 //!
 //! If the member tables are equal, neither side sends its table. If they differ, B's reply says so.
 //! A then starts one full exchange, which carries both tables and does not compare them.
@@ -72,7 +72,8 @@ const KIND_FEED_UPDATE: u8 = b'N';
 const KIND_QUERY: u8 = b'?';
 const KIND_QUERY_RESPONSE: u8 = b'!';
 
-/// Up to this many differing buckets are normal: records change all the time.
+/// Number of digest buckets that may differ between two catalogs without a sign that one host has
+/// missed records. A few always differ, because records change all the time.
 pub const NORMAL_DIFFERING_BUCKETS_MAX: usize = 8;
 
 /// Start of the JSON field in a hello that holds the Base64-encoded root message.
@@ -110,10 +111,11 @@ pub enum MemberTableComparison {
     NotCompared = 2,
 }
 
-/// A follower's position in a member's change feed. The default value matches no member.
+/// The state of a member that a follower (a detached host that polls for changes) has last seen.
+/// The default value matches no member's state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FeedPosition {
-    /// Root of the catalog's digest.
+    /// Root hash of the catalog's digest, which covers all live records.
     pub root: u64,
     /// Version of the member's snapshot. Unlike the root, it changes when a Go Sidecar refreshes a
     /// record.
@@ -150,7 +152,7 @@ pub enum Message {
     Offer {
         /// The buckets that this message covers.
         buckets: Buckets,
-        /// The sender's live records in them, as JSON.
+        /// The sender's live records in these buckets, as JSON.
         records: Bytes,
     },
     /// Records that the receiver lacks or has in an older version.
@@ -168,8 +170,8 @@ pub enum Message {
     Confirm {
         /// Request ID, chosen by the sender.
         number: u64,
-        /// Whether the receiver has to route to all instances or to none; `None` if only the
-        /// version of one record counts.
+        /// `Some(true)` if the receiver must route to all of the instances before it confirms, and
+        /// `Some(false)` if to none. With `None`, it only needs this version of the one record.
         is_routed: Option<bool>,
         /// The records, as JSON.
         records: Bytes,
@@ -195,7 +197,7 @@ pub enum Message {
     News {
         /// The feed position after applying these changes.
         position: FeedPosition,
-        /// Whether these are all live records.
+        /// Whether `records` is the whole catalog rather than only the changes.
         is_whole: bool,
         /// The records, as JSON.
         records: Bytes,
@@ -223,7 +225,7 @@ pub enum MessageDecodeError {
     /// The message is truncated within its header, or belongs to another protocol.
     #[error("cannot decode the head of a message of an exchange")]
     Head,
-    /// The kind is unknown, or the body does not fit it.
+    /// The message kind (given here) is unknown, or the body is malformed for that kind.
     #[error("cannot decode a message of an exchange: kind {0:?} is unknown, or its body malformed")]
     Body(char),
 }
@@ -426,8 +428,8 @@ impl MessageHeader {
         let (from, rest) = read_name(bytes)?;
         let (micros, _) = rest.split_first_chunk::<8>()?;
         let clock = Timestamp::from_unix_nanos(i128::from(i64::from_le_bytes(*micros)) * 1000);
-        // Out-of-range clocks are clamped to the maximum timestamp, which is not a whole
-        // microsecond.
+        // Round down to whole microseconds again. An out-of-range clock was clamped to the maximum
+        // timestamp, which is not a whole microsecond.
         let micros = clock.as_unix_nanos().div_euclid(1000);
         let clock = Timestamp::from_unix_nanos(micros * 1000);
         Some((Self { from, clock }, rest.slice(8..)))
@@ -595,7 +597,7 @@ pub fn respond_to_want(ours: &Snapshot, hosts: Vec<u64>, clock: Timestamp) -> Ve
     )
 }
 
-/// Offers of this host's records in the differing buckets.
+/// Encodes this host's records in the `differing` buckets as [`Message::Offer`] messages.
 fn encode_offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<Bytes> {
     let mut by_bucket: BTreeMap<usize, Vec<&Arc<Service>>> = differing
         .iter()

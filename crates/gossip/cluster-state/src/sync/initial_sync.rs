@@ -13,7 +13,8 @@ const INITIAL_RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The sync counts as complete if at most one in this many of the initially differing digest
 /// buckets still differs: the records of a large cluster change all the time.
 const BUCKETS_PER_TOLERATED_DIFFERENCE: usize = 64;
-/// If more buckets than this differ, they are not searched for records that have changed meanwhile.
+/// Maximum number of differing buckets that are searched for records newer than the expected
+/// digest. If more differ, the sync counts as incomplete without a search.
 const COMPARED_BUCKETS_MAX: usize = 64;
 
 /// Tracks whether the cluster's records have arrived after the first join.
@@ -34,8 +35,8 @@ struct ExpectedRecords {
 }
 
 impl InitialSync {
-    /// Sets the records to wait for: another agent held those of `digest` at the time `taken_at`.
-    /// They differ from this host's in the buckets `missing`.
+    /// Sets the records to wait for. `digest` describes another agent's records at the time
+    /// `taken_at`, and `missing` lists the buckets in which this host's records differ from them.
     pub fn expect_records(&mut self, digest: Box<Digest>, taken_at: Timestamp, missing: &Buckets) {
         let tolerated = missing.len() / BUCKETS_PER_TOLERATED_DIFFERENCE;
         self.expected = Some(ExpectedRecords {
@@ -55,7 +56,7 @@ impl InitialSync {
         self.deadline.get_or_insert(now + INITIAL_RECORDS_TIMEOUT);
     }
 
-    /// End of the wait, even if records are missing.
+    /// When the wait ends, even if records are still missing.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.deadline
     }

@@ -74,19 +74,19 @@ impl NewMemberSync {
         self.new_members.remove(name);
     }
 
-    /// Handles a completed exchange with a member that holds records: it has this host's records,
-    /// too.
+    /// Cancels the planned exchange, because this host has just exchanged records with a member.
     pub fn exchange_completed(&mut self) {
         self.new_members.clear();
     }
 
-    /// Time of the next [`NewMemberSync::take_due`].
+    /// When [`NewMemberSync::take_due`] must next be called.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.due.filter(|_| !self.new_members.is_empty())
     }
 
-    /// Returns the address for an exchange that is due, if this host is selected at random among
-    /// `members`.
+    /// Returns the address of a new member to exchange states with, if an exchange is due. This
+    /// host skips it at random, so that only about [`SYNCS_PER_NEW_MEMBER`] of the cluster's
+    /// `members` contact each new one.
     pub fn take_due(
         &mut self,
         now: Instant,

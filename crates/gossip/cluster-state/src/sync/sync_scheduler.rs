@@ -54,7 +54,8 @@ impl SyncScheduler {
         true
     }
 
-    /// Queues a host that has the missing records as soon as it is a member.
+    /// Remembers a host that has records this host lacks, and queues an exchange with it once it
+    /// becomes a member.
     pub fn enqueue_on_join(&mut self, name: &str) {
         if self.awaiting_join.len() < QUEUED_MEMBERS_MAX {
             self.awaiting_join.insert(name.to_owned());
@@ -82,7 +83,7 @@ impl SyncScheduler {
         self.next_attempt.get_or_insert(now);
     }
 
-    /// Handles a completed exchange.
+    /// Cancels the remaining attempts with random members, because an exchange has completed.
     pub fn exchange_completed(&mut self) {
         self.attempts_left = 0;
         self.next_attempt = None;
@@ -93,7 +94,7 @@ impl SyncScheduler {
         self.queue.remove(name);
     }
 
-    /// Time of the next [`SyncScheduler::take_due`].
+    /// When [`SyncScheduler::take_due`] must next be called.
     pub fn next_deadline(&self) -> Option<Instant> {
         let queued = self.queue.values().min().copied();
         let soonest = [self.next_attempt, queued].into_iter().flatten().min()?;

@@ -24,7 +24,7 @@ pub(crate) struct ChangeLog {
     logged: usize,
     /// Number of changes without their own line, by their new status.
     suppressed: BTreeMap<Status, usize>,
-    /// IDs of the instances whose last line says that they are not ready.
+    /// IDs of the instances that were last logged as not ready.
     unready: BTreeSet<String>,
 }
 
@@ -34,8 +34,8 @@ impl ChangeLog {
     pub(crate) fn log_changes(&mut self, changes: &[Change], now: Instant) {
         for line in self.select_log_lines(changes, now) {
             match line {
-                // Most services fail their first checks while starting. Their host warns if that
-                // persists.
+                // Most services fail their first checks while starting, so this change is not
+                // alarming. The instance's own host warns if the failure persists.
                 LogLine::Change(change)
                     if change.previous == Status::Unknown
                         && change.service.status == Status::Unhealthy =>
@@ -77,7 +77,8 @@ impl ChangeLog {
         }
     }
 
-    /// Time of the next [`ChangeLog::log_changes`] without further changes.
+    /// When [`ChangeLog::log_changes`] must be called even without new changes, to log the count of
+    /// suppressed ones.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let began = self.began.filter(|_| !self.suppressed.is_empty())?;
         Some(began + RATE_LIMIT_WINDOW)

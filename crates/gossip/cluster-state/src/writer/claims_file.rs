@@ -20,7 +20,8 @@ const CLAIMS_FILE: StateFile = StateFile {
     version: 1,
     // About a hundred bytes for each claim.
     bytes_max: 16 << 20,
-    // A stale file could make the service that owns a port wait for it.
+    // A stale file is worse than none: it could make a service wait for a port that it already
+    // owns.
     kind: RetentionPolicy::MustBeFresh,
     loss_effect: "only the cluster remembers which services own their ports",
 };

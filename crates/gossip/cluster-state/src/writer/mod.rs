@@ -112,7 +112,7 @@ pub struct HoldRequest {
 pub struct RoutingRequest {
     /// The instances, by host and ID.
     pub instances: Vec<InstanceKey>,
-    /// Whether the agents have to route to all instances or to none.
+    /// `true` to confirm that the agents route to all of the instances, `false` to none of them.
     pub is_routed: bool,
     /// Timeout for the confirmations.
     pub within: Duration,
@@ -185,9 +185,10 @@ pub struct CatalogWriter {
     gate: ReadinessGate,
     /// Callers waiting for the result of a route confirmation query, by query ID.
     applied_txs: BTreeMap<u64, oneshot::Sender<AckResult>>,
-    /// Callers whose drain of the host is not in a published view yet.
+    /// Reply channels of host drain requests, which are answered once a published view shows the
+    /// change.
     host_drain_txs: Vec<oneshot::Sender<StoredDrains>>,
-    /// Callers whose hold is not in a published view yet.
+    /// Reply channels of hold requests, which are answered once a published view shows the change.
     hold_txs: Vec<oneshot::Sender<Result<(), TooManyHolds>>>,
     /// Changes that are not in a published snapshot yet.
     unpublished: Vec<Change>,
@@ -195,8 +196,8 @@ pub struct CatalogWriter {
 }
 
 impl CatalogWriter {
-    /// Creates a writer for the state machine `core` that sends through `gossip` and reports to
-    /// `awake` that it is alive.
+    /// Creates a writer that drives the state machine `core` and sends its messages through
+    /// `gossip`. The writer records each input in the suspend detector `awake`.
     pub fn new(
         core: ClusterMachine,
         gossip: memberlist::Handle,
@@ -248,9 +249,11 @@ impl CatalogWriter {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Handles an input. Before finishing the join, it first handles the queued gossip events, as
-    /// they contain the status that this host's services had before the agent restarted. Likewise,
-    /// the members of a fetched table are handled before their records.
+    /// Handles an input. Two commands must wait until the queued gossip events have been handled:
+    ///
+    /// - `Joined`, because the events contain the status that this host's services had before the
+    ///   agent restarted.
+    /// - `Fetched`, because the events announce the members whose records were fetched.
     fn process_input(&mut self, input: WriterInput, inputs: &mut WriterReceivers) {
         self.core
             .set_loopback_ports(&inputs.host_rx.borrow(), now());
@@ -296,7 +299,8 @@ impl CatalogWriter {
             }
             WriterInput::WriterCommand(WriterCommand::DeregisterAll(done_tx)) => {
                 self.core.deregister_all(now);
-                // Hand the tombstones to gossip before the confirmation lets the agent leave.
+                // Pass the tombstones to gossip before replying, because the agent leaves the
+                // cluster as soon as it has the reply.
                 self.execute_actions();
                 // The receiver is gone if the agent was told to exit at once.
                 let _ = done_tx.send(());
@@ -580,7 +584,7 @@ fn timing_counter_for(input: &WriterInput) -> Option<fn(&WriterTimings) -> &Step
     }
 }
 
-/// Reads both clocks together.
+/// Reads the wall clock and the monotonic clock.
 pub fn now() -> Now {
     Now {
         wall: SystemTime::now().into(),

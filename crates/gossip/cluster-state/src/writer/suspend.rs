@@ -23,7 +23,8 @@ const BOOT_TIME: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
 const BOOT_TIME: ClockId = ClockId::Monotonic;
 
-/// Compares the clock that includes suspended time with those that do not.
+/// Detects system suspends by comparing the time since boot, which includes them, with the
+/// monotonic clock, which does not.
 #[derive(Debug)]
 pub struct SuspendDetector {
     boot: Duration,
@@ -33,7 +34,7 @@ pub struct SuspendDetector {
 }
 
 impl SuspendDetector {
-    /// Starts at the current time.
+    /// Creates a detector that measures suspends from now on.
     pub fn new() -> Self {
         let boot = boot_time();
         Self {
@@ -53,7 +54,8 @@ impl SuspendDetector {
     }
 
     /// Whether the process has been stopped or suspended for so long that the last published
-    /// catalog must not be sent to peers. The writer notices with its next input.
+    /// catalog must not be sent to peers. Stays true until the writer handles its next input, and
+    /// so notices the suspend.
     pub fn was_suspended_too_long(&self) -> bool {
         let seen = Duration::from_secs(self.seen.load(Ordering::Relaxed));
         exceeds_suspend_limit(seen, boot_time())

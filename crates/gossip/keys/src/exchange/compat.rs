@@ -58,7 +58,8 @@ pub(crate) fn lacks_host_key(member: &Member) -> bool {
     member_meta::host_key(&member.meta).is_none()
 }
 
-/// Returns the serialised key document, or `None` while an expelled host could decrypt it.
+/// Returns the serialised key document, or `None` while an expelled host still has a valid gossip
+/// key and could decrypt the message that carries it.
 fn shareable_document(trust: &TrustState) -> Option<String> {
     (!trust.has_compromised_key()).then(|| trust.document.encode().to_string())
 }

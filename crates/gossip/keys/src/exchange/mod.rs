@@ -403,8 +403,9 @@ impl KeyStore {
         let (own, invitation) = (self.identity().fingerprint, greeting.invitation.clone());
         self.update_async(move |trust| {
             if let Some(twin) = twin {
-                // Authorise on a copy of the state first, so that an untrusted host learns no
-                // member's address, and a trial join does not use up its invitation.
+                // Another member already has the client's name. Authorise the client before saying
+                // so, so that an untrusted host learns no member's address. Use a copy of the
+                // state, so that the rejected trial join does not use up its invitation.
                 enrol_peer(&mut trust.clone(), own, invitation.as_ref(), &mut peer)?;
                 return Err(Rejection::NameTaken(twin.addr));
             }
@@ -467,7 +468,8 @@ pub enum KeyServer {
 impl KeyServer {
     /// Serves connections until gossip shuts down.
     pub async fn serve(self, mut streams_rx: mpsc::Receiver<AppConnection>) {
-        // Gossip limits the number of connections, and each has a time limit.
+        // The number of tasks needs no limit here: the gossip layer limits the number of
+        // connections, and each connection has a timeout.
         let mut tasks = JoinSet::new();
         while let Some(incoming) = streams_rx.recv().await {
             while tasks.try_join_next().is_some() {}

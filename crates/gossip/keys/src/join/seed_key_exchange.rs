@@ -48,7 +48,8 @@ impl KeyRenewal for SeedKeyFetcher {
             };
             match self.redeem_invitation(invited, &seeds).await {
                 Ok(()) => RenewalOutcome::Renewed,
-                // If the host already has keys, an unreachable inviter is not why it cannot join.
+                // This host already has keys, so an unreachable inviter is not the reason why the
+                // join fails. Report the seeds' own errors instead.
                 Err(RedeemError::Unanswered(_)) if !self.is_renewal_needed() => {
                     RenewalOutcome::Unchanged(reasons)
                 }
