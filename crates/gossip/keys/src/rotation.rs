@@ -44,7 +44,7 @@ pub enum KeyChange {
     Rotate,
     /// Retire old keys, and reject plain text.
     Finish,
-    /// Return to plain text.
+    /// Turn encryption off, so that gossip is in plain text again.
     Open,
     /// Replace the keys that expelled hosts have.
     Expel,
@@ -178,7 +178,7 @@ impl KeyProblem {
         match change {
             // Finishing retires the old keys, which cuts off every host that still depends on them.
             KeyChange::Finish => true,
-            // Hosts in the roster fetch the keys later.
+            // Nothing blocks an expulsion: hosts in the roster can fetch the new keys later.
             KeyChange::Expel => false,
             KeyChange::Rotate | KeyChange::Open => loses_contact_now,
         }
@@ -219,7 +219,7 @@ pub enum ChangeError {
     /// There is no change to finish.
     #[error("there is no key change to finish")]
     NothingToFinish,
-    /// The new key is not in use yet.
+    /// A rotation cannot be finished, because its new key is not the primary key yet.
     #[error("the new key is not in use yet: run `sidecar join-token --rotate` again first")]
     NewKeyNotInUse,
     /// The keys were changed elsewhere at the same time.
@@ -295,15 +295,17 @@ struct KeyChangeRun<'a> {
 }
 
 impl KeyChangeRun<'_> {
-    /// Rejects unknown names in `without`. After a typo, the operator would wrongly believe that
-    /// the intended host is locked out.
+    /// Rejects host names in `without` that no member knows. Otherwise a typo would leave the
+    /// operator believing that the intended host is locked out.
     async fn check_excluded_host_names(&self) -> Result<(), ChangeError> {
         if self.without.is_empty() || self.change == KeyChange::Expel {
             return Ok(());
         }
-        // Other members may know of an offline host that this one has never seen.
+        // Ask all members for host names: they may know of an offline host that this agent has
+        // never seen.
         let report = self.distribute_keys(&self.store.key_document()).await;
-        // List hosts with problems first, so that they win among equally similar names.
+        // List hosts with problems first, so that the "did you mean" suggestion prefers them among
+        // equally similar names.
         let mut known = Vec::from_iter(report.problems.into_keys());
         known.extend(report.confirmed);
         let Some(name) = self.without.iter().find(|name| !known.contains(name)) else {
@@ -329,8 +331,9 @@ impl KeyChangeRun<'_> {
                 Some(first.ok_or(ChangeError::Unfinished)?)
             }
             KeyChange::Finish if next.is_none() => return Err(ChangeError::NothingToFinish),
-            // Always take the first step, accepting plain text: hosts with operator-managed keys
-            // can only be switched to plain text after all other hosts accept it.
+            // The first step only makes hosts accept plain text, so take it without checking for
+            // blockers. Hosts with operator-managed keys can be switched to plain text only after
+            // all other hosts accept plain text.
             KeyChange::Open if document.protection == EncryptionMode::Private => next,
             _ => None,
         };
@@ -340,14 +343,14 @@ impl KeyChangeRun<'_> {
         Ok(())
     }
 
-    /// Replaces the document `before` with `new`. Does nothing if the keys have changed meanwhile,
-    /// because all hosts must have the previous step first.
+    /// Replaces the key document `before` with `new`. Does nothing if another change has replaced
+    /// `before` in the meantime, because that change must reach all hosts before any further step.
     async fn replace_document(&self, before: KeyDocument, new: KeyDocument) {
         let retires_keys = new.keys().count() < before.keys().count();
         if retires_keys && self.change == KeyChange::Expel {
             tokio::time::sleep(KEY_RETIREMENT_DELAY).await;
         }
-        // The next round detects whether a concurrent change won.
+        // If a concurrent change prevents the replacement, the next distribution round notices.
         let replace = move |trust: &mut TrustState| {
             if trust.document == before {
                 trust.document = new;
@@ -356,8 +359,8 @@ impl KeyChangeRun<'_> {
         self.store.update_async(replace).await;
     }
 
-    /// Whether any host blocks the change. If this host cannot save the keys, it blocks the change
-    /// even if it is in `without`.
+    /// Whether any host's problem blocks the change. Hosts in `without` are ignored, with one
+    /// exception: the local host always blocks the change if it cannot save the keys.
     fn has_blocker(&self, problems: &KeyProblems) -> bool {
         problems.iter().any(|(name, problem)| {
             *problem == KeyProblem::NotStoredHere
@@ -453,7 +456,8 @@ impl KeyChangeRun<'_> {
             _ if !own.has_next => ManualKeysProblem::LacksNext,
             KeyChange::Open if is_private => ManualKeysProblem::IsPrivate,
             KeyChange::Open => return None,
-            // The host may already use the next key as its primary key.
+            // While the next key is still being distributed, do not check which key the host
+            // encrypts with: it may already have switched to the next key.
             _ if document.has_next_key() => return None,
             _ if !own.encrypts_with_key => ManualKeysProblem::EncryptsWithOld,
             KeyChange::Finish if !own.verify_outgoing => ManualKeysProblem::SendsPlainText,

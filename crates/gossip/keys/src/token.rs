@@ -31,7 +31,7 @@ const FLAG_PLAINTEXT_GOSSIP: u8 = 1;
 /// Token flag for `SIDECAR_PRIVATE`: all traffic uses tunnels. Older versions reject a token with
 /// this flag, and so never send that traffic in plain text.
 const FLAG_PRIVATE: u8 = 2;
-/// Flags for the kind of join line. Older versions reject a guest's line.
+/// Token flags that tell a host's join line from a guest's. Older versions reject a guest's line.
 const HOST_LINE_FLAG: u8 = 0;
 pub(crate) const GUEST_LINE_FLAG: u8 = 4;
 const CHECKSUM_BYTES: usize = 4;
@@ -54,8 +54,8 @@ pub struct JoinToken {
     pub is_private: bool,
     /// Name of the cluster.
     pub cluster_name: String,
-    /// Hosts to join, as in `SIDECAR_SEEDS`, but with the default port [`DEFAULT_SEED_PORT`] on
-    /// every host.
+    /// Hosts to join, in the format of `SIDECAR_SEEDS`. A seed without a port always means
+    /// [`DEFAULT_SEED_PORT`].
     pub seeds: Vec<String>,
 }
 
@@ -90,7 +90,8 @@ pub struct InvitationCredentials {
 }
 
 impl InvitationCredentials {
-    /// Returns the value for [`JoinToken::key`].
+    /// Packs the secret and the inviter's fingerprint into a [`Key`], as stored in
+    /// [`JoinToken::key`].
     pub fn as_key(&self) -> Key {
         let bytes = Zeroizing::new([self.secret.0, self.inviter.0].concat());
         Key::new(&bytes).expect("invariant: a key may have 32 bytes")
@@ -123,7 +124,8 @@ pub fn contains_token(text: &str) -> bool {
     let mut rests = text.split(TOKEN_PREFIX).skip(1);
     rests.any(|rest| {
         let word = Vec::from_iter(rest.bytes().take_while(is_part));
-        // Names of hosts and clusters may begin like a token, but are in lower case.
+        // Require an upper-case letter. A host or cluster name may begin with the token prefix too,
+        // but such names are in lower case.
         word.len() >= TOKEN_CHARS_MIN && word.iter().any(u8::is_ascii_uppercase)
     })
 }

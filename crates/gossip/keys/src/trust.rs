@@ -52,7 +52,7 @@ pub struct Peer {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rejection {
-    /// The host was expelled by this command.
+    /// The host was expelled. The value records who expelled it, and when.
     #[error("{} expelled this host at {}", .0.host, truncate_to_seconds(.0.at))]
     Expelled(HostAction),
     /// The host has no gossip key that admits it.
@@ -73,14 +73,15 @@ pub enum Rejection {
     /// The inviter no longer knows the invitation.
     #[error("the invitation expired or was used up some time ago")]
     Forgotten,
-    /// The live member at this address has the same name. Only sent to a
-    /// [candidate](crate::join::trial_join).
+    /// The joining host's name is already used by the live member at this address. Only sent in a
+    /// [trial join](crate::join::trial_join).
     #[error("the member at {0} has the same name as this host")]
     NameTaken(SocketAddr),
-    /// The server is itself joining another cluster. Only sent to a candidate.
+    /// The server is itself joining another cluster. Only sent in a trial join.
     #[error("that host is joining another cluster at this moment")]
     Moving,
-    /// The guest or its inviter was expelled by this command.
+    /// The guest or its inviter was expelled. The value records who ordered the expulsion, and
+    /// when.
     #[error("{} revoked the invitation in SIDECAR_JOIN at {}", .0.host, truncate_to_seconds(.0.at))]
     GuestExpelled(HostAction),
     /// The server knows no guest with the client's key.
@@ -111,7 +112,7 @@ impl Peer {
     }
 }
 
-/// Computes a host's passes: its proofs that it has each of these gossip keys.
+/// Computes the proofs that `host` possesses each of these gossip keys.
 pub(crate) fn key_proofs<'a>(
     host: Fingerprint,
     keys: impl Iterator<Item = &'a Key>,
@@ -121,8 +122,8 @@ pub(crate) fn key_proofs<'a>(
 }
 
 impl TrustState {
-    /// Computes the passes (proofs of key possession) of `host` for all known keys. Retired keys
-    /// are included, so that a peer that was offline during a key change can verify one.
+    /// Computes the proofs that `host` possesses each known gossip key. Retired keys are included,
+    /// so that a peer that was offline during a key change can still verify one of the proofs.
     pub(crate) fn key_proofs(&self, host: Fingerprint) -> Vec<GossipKeyProof> {
         key_proofs(
             host,
@@ -173,7 +174,7 @@ impl TrustState {
         }
     }
 
-    /// Enrols a host, if it is trusted.
+    /// Adds the peer to the roster's list of hosts, if it is trusted.
     pub(crate) fn enrol_if_trusted(
         &mut self,
         peer: &Peer,
@@ -251,8 +252,8 @@ impl TrustState {
         self.mark_compromised(&theirs);
         theirs.mark_compromised(self);
         self.roster.merge(theirs.roster);
-        // After a partition, prefer a key that the expelled host lacks over a newer one that it
-        // has.
+        // Both sides of a partition may have changed the keys. Prefer a primary key that no
+        // expelled host has, even if the other one is newer.
         let is_clean = |document: &KeyDocument| !self.is_compromised(document.primary());
         let is_better = match (is_clean(&theirs.document), is_clean(&self.document)) {
             (true, false) => true,
@@ -264,9 +265,9 @@ impl TrustState {
         }
     }
 
-    /// Marks the keys of `other` as compromised if it has missed an expulsion, since it may have
-    /// given them to the expelled host. Keys that are also valid here are exempt: a new host gets
-    /// them from its join line before it learns of any expulsion.
+    /// Marks the keys of `other` as compromised if `other` has missed an expulsion, because it may
+    /// have given its keys to the expelled host. Keys that are also valid in `self` are exempt: a
+    /// new host gets those from its join line, before it can learn of any expulsion.
     fn mark_compromised(&mut self, other: &Self) {
         let is_ours = |key: &&Key| self.document.keys().any(|own| own == *key);
         let foreign = other.document.keys().filter(|key| !is_ours(key));
@@ -314,9 +315,9 @@ impl TrustState {
         self.roster.apply_expulsions();
     }
 
-    /// Returns the next step towards keys that no expelled host has, to be distributed once all
-    /// hosts have the current keys; `None` when done. `new_key` is used if the step needs a new
-    /// key.
+    /// Returns the next key document in the rotation that follows an expulsion, or `None` once no
+    /// valid key is compromised. Distribute it only after all hosts have the current keys.
+    /// `new_key` is used if this step adds a key.
     pub(crate) fn next_expulsion_step(&self, new_key: Key) -> Option<KeyDocument> {
         let document = &self.document;
         if !self.is_compromised(document.primary()) {

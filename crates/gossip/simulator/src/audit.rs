@@ -28,7 +28,8 @@ impl SimulatedCluster {
             .collect()
     }
 
-    /// Compares all running hosts.
+    /// Compares each running host's catalog with the services that actually run, and counts the
+    /// wrong records.
     pub(super) fn audit(&self) -> WrongRecordCounts {
         let truth = self.actual_statuses();
         // Equal digests mean equal live records, so one snapshot of each digest is enough.

@@ -88,8 +88,8 @@ pub(super) struct HostSettings {
 }
 
 impl SimulatedHost {
-    /// Creates a host that has been a member for long: `replica` contains all records already,
-    /// including those of `own`.
+    /// Creates a host that starts as an established member. `replica` must already contain all
+    /// records, including those of its `own` services.
     pub(super) fn new_established_member(
         settings: HostSettings,
         replica: Replica,
@@ -116,7 +116,7 @@ impl SimulatedHost {
         };
         host.announce_all(now);
         host.core.first_join_attempted(host.clock.now(now));
-        // The other hosts have these records already, so the actions are dropped.
+        // Discard the resulting actions, because the other hosts already have these records.
         host.core.take_actions();
         host
     }
@@ -301,7 +301,8 @@ impl Application for SimulatedHost {
     fn initial_state(&self, now: Instant, peer: Option<&Member>, _join: bool) -> Bytes {
         let clock = self.clock.now(now).wall;
         match peer {
-            // All members are simulated agents, so the peer supports this opening.
+            // Every member is a simulated agent, so a known peer always supports the anti-entropy
+            // opening message.
             Some(_) => anti_entropy::opening_message(self.snapshot(), clock, None),
             None => anti_entropy::hello_message(self.snapshot(), clock),
         }

@@ -103,7 +103,8 @@ impl Canvas {
         let rates = rates.map(|(_, rate)| *rate).filter(|rate| *rate > 0.0);
         let low = rates.clone().reduce(f64::min).unwrap_or(0.0);
         let x = Axis::linear(last.at_s, |seconds| format!("{seconds} s"));
-        // On a linear axis, one busy host would flatten the mean.
+        // Use a logarithmic axis. On a linear one, a single busy host would squash the line of the
+        // mean.
         let y = Axis::logarithmic(low, rates.fold(0.0, f64::max), units::format_rate);
         self.draw_panel(TRAFFIC_PANEL_TOP_Y, &x, &y, &lines);
     }
@@ -149,8 +150,9 @@ impl Canvas {
     }
 }
 
-/// Returns one rate of the samples over time. Neighbouring samples are merged to their largest
-/// value, so that at most `POINTS_MAX` remain and no peak is lost.
+/// Returns the (time, rate) points of one line, where `rate` selects the statistic. Neighbouring
+/// samples are merged into their maximum, so that at most `POINTS_MAX` points remain and no peak is
+/// lost.
 fn downsample_to_peaks(
     samples: &[TrafficSample],
     rate: fn(&LoadDistribution) -> f64,

@@ -65,8 +65,8 @@ impl<W: io::Write> Progress<W> {
         }
     }
 
-    /// Estimates the remaining time from the speed of the current phase only: phases differ much in
-    /// their load.
+    /// Formats the progress line. The remaining time is estimated from the speed of the current
+    /// phase only, because the phases differ widely in load.
     fn format_line(&self, at: Duration, wall: Duration) -> String {
         let done = units::format_seconds(at.as_secs_f64());
         let total = units::format_seconds(self.total.as_secs_f64());

@@ -64,14 +64,14 @@ pub struct RunSettings {
 }
 
 impl RunSettings {
-    /// Describes the cluster for people.
+    /// Returns a human-readable description of the cluster.
     pub(super) fn describe_cluster(&self) -> String {
         let hosts = units::format_count_with_noun(self.hosts, "host");
         let services = units::format_count_with_noun(self.services_per_host, "service");
         format!("{hosts}, {services} each")
     }
 
-    /// Describes the run for people.
+    /// Returns a human-readable description of the run.
     pub(super) fn describe_run(&self) -> String {
         let (scenario, network) = (value_name(&self.scenario), value_name(&self.network));
         let (time, seed) = (units::format_seconds(self.virtual_s), self.seed);
@@ -90,8 +90,8 @@ pub struct Phase {
     pub limit_s: f64,
 }
 
-/// How changes spread to the hosts that must receive them. Counts are of pairs of one change and
-/// one such host.
+/// Statistics on how changes spread through the cluster. Arrivals are counted per (change, host)
+/// pair.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Spread {
     /// Number of changes.
@@ -108,8 +108,8 @@ pub struct Spread {
     pub quantiles_ms: Option<Quantiles>,
     /// Number of changes that reached every host.
     pub changes_everywhere: usize,
-    /// Delay from a change to its arrival at the last host, in milliseconds, over the changes that
-    /// reached every host; exact. `None` if there are none.
+    /// Exact delay until a change reached the last host, in milliseconds. Covers only the changes
+    /// that reached every host; `None` if there are none.
     pub everywhere_ms: Option<Quantiles>,
     /// The change that took longest to reach half of the hosts; among equals, the one with the
     /// latest last arrival. `None` if there were no changes.

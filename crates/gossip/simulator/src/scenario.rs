@@ -16,11 +16,11 @@ use super::{
 const SECOND: Duration = Duration::from_secs(1);
 /// How often to check for the expected event, and to report progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of instances that change in the scenario churn.
+/// Number of instances that change in the `churn` scenario.
 const CHURN_INSTANCES: usize = 100;
 /// Maximum number of instances replaced in a deployment.
 const DEPLOYMENT_INSTANCES_MAX: usize = 100;
-/// Timeout for changes that are still spreading at the end.
+/// How long to wait at the end of a scenario for changes that have not reached all hosts.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the network profile `partition` splits the cluster, each time for
 /// [`PARTITION_DURATION`].
@@ -276,8 +276,8 @@ impl ScenarioRun<'_> {
         });
     }
 
-    /// Advances virtual time, with partitions of the network profile, traffic samples and progress
-    /// reports.
+    /// Advances virtual time in small steps. Each step also starts or ends the network profile's
+    /// partitions, samples the traffic and reports progress.
     fn advance(&mut self, time: Duration) {
         let end = self.cluster.elapsed() + time;
         while self.cluster.elapsed() < end {

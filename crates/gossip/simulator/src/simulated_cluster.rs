@@ -26,7 +26,8 @@ const CLUSTER_NAME: &str = "simulated";
 /// The correct wall clock time at the start: 2026-01-01T00:00:00Z, in seconds since 1970.
 const START_UNIX_SECONDS: u64 = 1_767_225_600;
 
-/// Headroom before the start of the simulation, because some host state dates from earlier.
+/// Offset of the simulation's start from the real clock. It leaves room for host state that is
+/// dated before the start.
 const TIME_BEFORE_START: Duration = Duration::from_secs(2 * 3600);
 
 /// Maximum number of seed hosts, which are the first ones.
@@ -47,8 +48,8 @@ pub(super) struct SimulatedCluster {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClusterSettings {
     pub(super) hosts: usize,
-    /// Number of hosts, the last ones, that have been partitioned from the others for an hour and
-    /// still are; 0 for no partition.
+    /// Number of hosts that start in a separate partition, as if cut off for an hour already; 0 for
+    /// no partition. They are the hosts with the highest IDs.
     pub(super) partitioned: usize,
     /// Services on each host.
     pub(super) services: usize,

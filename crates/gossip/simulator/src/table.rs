@@ -10,7 +10,7 @@ use super::{
 
 /// Width of a table with five columns.
 const TABLE_CHARS_MAX: usize = 80;
-/// Width of the names in a table with fewer columns.
+/// Width of the name column in tables with fewer than five columns.
 const NAME_COLUMN_WIDTH: usize = 44;
 /// Width of a value, without the space before it.
 const VALUE_COLUMN_WIDTH: usize = 10;

@@ -19,8 +19,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// times the number of peers applies instead. A query takes less than 0.5 ms of CPU time.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const REFRESH_INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
-/// Maximum average rate of response data, before compression. The summary sent to the web page is
-/// smaller than the responses.
+/// Maximum average bandwidth for the peers' responses, before compression; the refresh interval
+/// grows to stay below it. The summary sent to the web page is smaller than the responses.
 const BYTES_PER_SECOND_MAX: f64 = 50_000.0;
 /// Bytes on the wire for one query, excluding its response.
 const QUERY_WIRE_BYTES: usize = 1000;
@@ -59,8 +59,8 @@ impl HostTraffic {
 }
 
 impl ClusterTraffic {
-    /// Asks all agents on behalf of the host of this snapshot. Hosts that cannot be asked are
-    /// listed as missing.
+    /// Queries all agents and sums their traffic. `snapshot` is the local host's catalog. Hosts
+    /// that cannot be queried are listed as missing.
     pub async fn summary(&self, snapshot: &Snapshot, question: TrafficQuery) -> TrafficSummary {
         let host = snapshot.hostname.to_string();
         let departed = snapshot.departed.clone();
@@ -131,7 +131,8 @@ impl ClusterTraffic {
 fn absence_reason(host: &DepartedHost, window_start: Timestamp) -> Option<&'static str> {
     match host.departure {
         _ if host.kind == Some(Kind::Foreign) => None,
-        // Its proxy may still serve clients, without an agent or behind a partition.
+        // A dead host's proxy may still serve clients, if only its agent is down or the host is
+        // behind a partition.
         Departure::Dead => Some("it is dead"),
         Departure::Left => {
             let last_contact = host.last_heard.unwrap_or(host.since);
@@ -154,7 +155,7 @@ fn transferred_bytes(own: &HostReport, peers: &PeerResponses) -> usize {
     let of_peers: usize = answers
         .map(|answer| answer.get().len() + QUERY_WIRE_BYTES)
         .sum();
-    // This host's report is part of the summary, which is sent to the web page at the same rate.
+    // Also count this host's own report, because it reaches the web page as part of each summary.
     of_peers + sys::json::encode(own).len()
 }
 

@@ -18,7 +18,8 @@ use crate::{
     table::{CallerKind, CallerRow, TrafficTable},
 };
 
-/// Calls of a guest to one service. Keys may be added, but never changed.
+/// Calls of a guest to one service. This is a wire format: JSON keys may be added, but never
+/// changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GuestCalls {

@@ -11,12 +11,12 @@ use crate::{
 
 /// Maximum memory of the slices. Beyond it, the oldest ones are dropped early.
 const HISTORY_BYTES_MAX: usize = 16 << 20;
-/// The share of [`HISTORY_BYTES_MAX`] for per-instance stats. Beyond it, the oldest slices drop
-/// those stats, so that they can keep their callers.
+/// The part of [`HISTORY_BYTES_MAX`] that per-instance stats may use. Beyond it, the oldest slices
+/// drop those stats, which leaves memory for their per-caller counts.
 const INSTANCE_STATS_BYTES_MAX: usize = HISTORY_BYTES_MAX / 2;
 const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
-/// How long time slices become as they age, as (minimum age, target length). This gives about 70
-/// slices in all.
+/// Target lengths to which time slices are merged as they age, as (minimum age, target length).
+/// This gives about 70 slices in all.
 const SLICE_LENGTHS_BY_AGE: [(Duration, Duration); 3] = [
     (Duration::from_secs(600), Duration::from_secs(300)),
     (Duration::from_secs(60), CURVE_STEP),
@@ -88,7 +88,7 @@ impl TrafficHistory {
         let length = at - std::mem::replace(&mut self.end, at);
         (self.open, self.trouble) = (sample.open.into(), sample.trouble);
         let mut kept = VecDeque::from([TimeSlice::new(length, &sample.calls)]);
-        // Age of the end of the oldest kept slice.
+        // How long ago the oldest slice in `kept` ended.
         let mut age = Duration::ZERO;
         while let Some(older) = self.slices.pop_back() {
             let newer = &mut kept[0];
@@ -169,7 +169,7 @@ impl TrafficHistory {
         }
     }
 
-    /// Returns the slices with the ages of their ends.
+    /// Iterates over the slices, newest first, each with how long before the last sample it ended.
     fn newest_first(&self) -> impl Iterator<Item = (Duration, &TimeSlice)> {
         self.slices.iter().rev().scan(Duration::ZERO, |age, slice| {
             Some((std::mem::replace(age, *age + slice.length), slice))
@@ -177,8 +177,9 @@ impl TrafficHistory {
     }
 }
 
-/// Returns the steps of the rate curve that a time slice overlaps. Each comes with the calls per
-/// second that one call in the slice adds to that step.
+/// Returns the index of each step of the rate curve that a time slice overlaps, with a weight.
+/// Multiplying the slice's call count by the weight gives the calls per second that it adds to the
+/// step.
 fn overlapped_curve_steps(age: Duration, length: Duration) -> impl Iterator<Item = (usize, f32)> {
     let ages = (0..).map(|number| CURVE_STEP * number);
     let steps = (0..CURVE_STEPS).rev().zip(ages);

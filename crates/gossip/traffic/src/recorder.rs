@@ -35,11 +35,12 @@ use crate::{
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const SAMPLE_INTERVAL_FACTOR: u32 = 100;
-/// Minimum time between two samples taken for queries. Such sampling takes at most a fifth of the
+/// Minimum time between two samples that queries trigger. If sampling is slow,
+/// `QUERY_INTERVAL_FACTOR` extends the interval, so that sampling takes at most a fifth of the
 /// time.
 const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const QUERY_INTERVAL_FACTOR: u32 = 5;
-/// Time for discovery to report a container that has already made its first call.
+/// How long to wait for discovery to report a new container that has already made a call.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a query waits for a new sample.
 const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -95,7 +96,7 @@ impl HostTraffic {
         self.wanted.notify_one();
     }
 
-    /// Returns the receiver for the reports of the guest with this name.
+    /// Returns a handle that records the traffic reports of the named guest.
     pub fn for_guest(&self, name: String) -> GuestTraffic {
         GuestTraffic::new(self.guests.clone(), name)
     }
@@ -110,7 +111,8 @@ impl HostTraffic {
         self.hour_tx.borrow().trouble.is_none()
     }
 
-    /// Returns the last hour until now or, if the data planes are slow, until the last sample.
+    /// Takes a new sample and returns the last hour's traffic. If the data planes respond too
+    /// slowly, the history ends with the previous sample.
     pub(crate) async fn last_hour(&self) -> TrafficHistory {
         self.wait_for_sample(SAMPLE_TIMEOUT).await;
         self.hour_tx.borrow().clone()
@@ -172,9 +174,9 @@ impl Recorder {
         }
     }
 
-    /// Gives discovery time to report the containers of new callers, and returns the containers.
-    /// `unnamed` are the sources that had no name in the last sample: they are not new containers,
-    /// so they do not delay further samples.
+    /// Waits briefly for discovery to report the containers of new callers, and returns the
+    /// container index. Does not wait for the callers in `unnamed`: they already had no name in the
+    /// last sample, so they are not new containers.
     async fn wait_for_caller_names(
         &mut self,
         calls: &[SourceCallCounts],
@@ -183,12 +185,13 @@ impl Recorder {
         let named = self
             .sources_rx
             .wait_for(|sources| unnamed_sources(calls, &sources.containers).is_subset(unnamed));
-        // A caller that gets no name in time counts as this host.
+        // On a timeout, calls from callers that still have no name are attributed to this host.
         let _ = timeout(DISCOVERY_TIMEOUT, named).await;
         self.sources_rx.borrow().containers.clone()
     }
 
-    /// Waits until the next sample is due. The other arguments describe the last one.
+    /// Waits until the next sample is due. `began`, `took` and `has_host_network` describe the
+    /// previous sample.
     async fn wait_until_next_sample(
         &mut self,
         traffic: &HostTraffic,
@@ -212,8 +215,9 @@ impl Recorder {
         tokio::select! {
             () = sleep_until(began + interval) => {}
             () = question => {}
-            // Sample now: the proxy learns of a change in the host-network containers only when it
-            // is sampled. `false` means that discovery has stopped.
+            // Sample at once when the first host-network container starts or the last one stops,
+            // because the proxy learns of that only through a sample. The future returns `false` if
+            // discovery has stopped.
             true = host_network_changed => {}
         }
     }
@@ -284,7 +288,8 @@ fn build_sample(
                 row.unobserved += calls.total;
             }
         } else if calls.unseen != UndetectableErrors::NONE {
-            // An open connection or a closed port may have errors that nothing counts.
+            // Even without new calls, record which kinds of errors cannot be detected: they may
+            // affect an open connection or a closed port.
             let row = sample.open.row_or_insert(&calls.service, calls.unit);
             row.unseen.add(calls.unseen);
         }

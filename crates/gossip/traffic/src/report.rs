@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::table::ServiceRow;
 
-/// The time windows that a summary can cover, as name and seconds. There are only a few, so that
-/// all readers can share summaries.
+/// The time windows that a summary can cover, as (name, seconds). The choice is small so that API
+/// clients can share cached summaries.
 pub const SUMMARY_WINDOWS: [(&str, u64); 4] = [("10s", 10), ("1m", 60), ("10m", 600), ("1h", 3600)];
 /// Time between two points of a service's call rate curve, which has [`CURVE_STEPS`] points.
 pub(crate) const CURVE_STEP: Duration = Duration::from_secs(20);
@@ -16,9 +16,9 @@ pub(crate) const CURVE_STEPS: usize = 30;
 /// Request for the calls of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficQuery {
-    /// Only calls within this many most recent seconds.
+    /// Length of the time window to report, in seconds up to now.
     pub window_seconds: u64,
-    /// Only calls to this service.
+    /// If set, only calls to this service are reported.
     pub service: Option<String>,
     /// Services whose instances are wanted, in addition to `service` and those with errors on the
     /// responding host.
@@ -43,7 +43,7 @@ impl TrafficQuery {
 pub(crate) struct HostReport {
     /// Length of the period that the report covers, in seconds.
     pub(crate) seconds: f64,
-    /// The period that the per-instance stats cover, if it is shorter.
+    /// The period that the per-instance stats cover, if it is shorter than `seconds`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) instance_seconds: Option<f64>,
     /// Reason why a data plane cannot be read.

@@ -1,5 +1,5 @@
-//! Sum of the reports of all hosts. Pure. The types are those of `/api/v2/traffic`: keys are added,
-//! never changed.
+//! Sums the reports of all hosts into one summary. No I/O. These types are the response of
+//! `/api/v2/traffic`, so JSON keys may be added but never changed.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -235,8 +235,9 @@ impl TrafficHost {
         let empty = HostReport::default();
         let report = answer.as_ref().unwrap_or(&empty);
         let mut callers = report.services.iter().flat_map(|row| &row.callers);
-        // Only data planes that cannot identify callers lack latencies. On others, a request just
-        // has no latency until its response begins.
+        // Report missing latencies only if some callers are unknown, because only data planes that
+        // cannot identify callers fail to measure latency. On the others, a missing latency just
+        // means that the response has not begun yet.
         let is_untimed = |row: &ServiceRow| {
             let is_unknown = |caller: &CallerRow| caller.kind == CallerKind::Unknown;
             let has_unknown = row.sum(|caller| caller.total * u64::from(is_unknown(caller))) > 0;
@@ -260,7 +261,8 @@ impl ServiceTraffic {
             row.sum(|caller| caller.total),
             row.sum(|caller| caller.errors),
         );
-        // A response may be in the window while its request is not.
+        // Cap shares at 1, because a response may fall inside the time window while its request
+        // does not.
         let share = |part: u64| round_significant((part as f64 / total as f64).min(1.0), 4);
         let error_share = error_share(errors, total, row.unobserved);
         let mut callers = Vec::from_iter(row.callers.iter().map(|caller| CallerTraffic {
@@ -344,7 +346,8 @@ impl InstanceTraffic {
 
 /// Returns the error rate among the calls whose errors can be observed.
 fn error_share(errors: u64, total: u64, unobserved: u64) -> Option<f64> {
-    // A call may fail in the window although it began before.
+    // Errors may outnumber calls, because a call that began before the time window may fail inside
+    // it.
     let observed = total.saturating_sub(unobserved).max(errors);
     (observed > 0).then(|| round_significant(errors as f64 / observed as f64, 4))
 }

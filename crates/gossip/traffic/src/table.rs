@@ -23,13 +23,14 @@ pub(crate) struct ServiceRow {
     pub(crate) callers: Vec<CallerRow>,
     /// Call rates over the last ten minutes; only set in responses.
     pub(crate) curve: Vec<f32>,
-    /// Errors that the data planes cannot see. Older agents do not send the key.
+    /// Kinds of errors that the data planes cannot detect. Older agents do not send this field.
     #[serde(default = "default_undetectable_errors")]
     pub(crate) unseen: UndetectableErrors,
     /// Calls for which the data planes cannot see errors at all.
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) unobserved: u64,
-    /// Requests that are overdue now. `latency` includes their time so far.
+    /// Number of requests that have been waiting for a response for over a second. `latency`
+    /// includes their time so far.
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) waiting: u64,
     /// Call counts per instance, sorted by host, ID and version.
@@ -95,7 +96,7 @@ pub enum CallerKind {
     Service,
     /// The processes of a host that are in no known container.
     Host,
-    /// Any client of a host whose data plane does not tell them apart.
+    /// A client on a host whose data plane cannot identify callers.
     #[default]
     #[serde(other)]
     Unknown,

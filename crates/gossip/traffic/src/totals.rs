@@ -36,8 +36,8 @@ impl TotalsByService {
         }
     }
 
-    /// Adds zero counts for services without calls. A metric series that started with its first
-    /// error would not show it as an increase.
+    /// Adds zero counts for routed services without calls. Otherwise a service's error metric would
+    /// start at its first error, and monitoring would not see that error as an increase.
     pub(crate) fn add_idle_services(&mut self, routes: &Routes) {
         for name in routed_services(routes) {
             self.entry(name);

@@ -8,7 +8,8 @@ use routes::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Status of an agent. A response without `ready` does not come from an agent.
+/// Status of an agent. The `ready` field is always present, so a response without it comes from
+/// some other server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AgentStatus {
     pub ready: bool,

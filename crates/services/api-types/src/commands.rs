@@ -100,7 +100,7 @@ pub struct Applied {
 pub struct Waited {
     /// The outcome of the wait. `confirmed`: every host has confirmed. `unconfirmed`: some host has
     /// not. `unhealthy`: an instance is not healthy, or has not gone. `excluded`: a healthy
-    /// instance is left out of a route. `missing`: there are fewer instances.
+    /// instance is left out of a route. `missing`: there are fewer instances than requested.
     #[schemars(extend("enum" = WaitOutcome::WORDS))]
     pub outcome: WaitOutcome,
     pub instances: Vec<WaitedInstance>,

@@ -12,7 +12,7 @@ use super::{InstanceStatus, Mode, PrivateAccess, RouteObstacle, Transport};
 /// Instances, sorted by host and ID.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Instances<I = Instance> {
-    /// Number of changes that this agent has seen.
+    /// Version of this agent's catalog: the number of changes that it has seen.
     #[serde(default)]
     pub version: u64,
     /// Name of the service; only in the response for a single service.
@@ -93,7 +93,8 @@ pub struct Port {
     /// gossip key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub private: Option<PrivateAccess>,
-    /// True for a named port that its container does not declare; otherwise missing.
+    /// True for a named port (a private port without a ServicePort) that the container does not
+    /// declare; otherwise missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub observed: bool,
 }
@@ -239,7 +240,7 @@ impl Instance {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct InstanceDetail {
-    /// Number of changes that this agent has seen.
+    /// Version of this agent's catalog: the number of changes that it has seen.
     pub version: u64,
     pub instance: Instance,
     /// The instance's health check; only known to the agent on the instance's host.
@@ -258,7 +259,7 @@ pub struct InstanceDetail {
     pub called_ports: BTreeSet<u16>,
 }
 
-/// Whether a ServicePort leads to an instance.
+/// Whether traffic to one ServicePort is routed to an instance, and if not, why.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct InstanceRoute {
     pub service_port: u16,

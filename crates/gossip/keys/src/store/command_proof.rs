@@ -50,15 +50,16 @@ impl CommandProof {
         let file = proofs.join(&text);
         let mut created = File::create_new(&file)?;
         let proof = Self { file, text };
-        // With a strict umask, a non-root agent could not read a file owned by root. Change the
-        // owner through the descriptor, since the agent's user could redirect the path.
+        // Give the file to the agent's user: with a strict umask, a non-root agent could not read a
+        // file owned by root. Use the descriptor rather than the path, which that user could
+        // redirect to another file.
         fchown(&created, Some(owner), None)?;
         created.write_all(content)?;
         Ok(proof)
     }
 }
 
-/// Hides the text, which is also the name of the file.
+/// Omits `text` and the file name, because either reveals the secret token.
 impl fmt::Debug for CommandProof {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("CommandProof(hidden)")

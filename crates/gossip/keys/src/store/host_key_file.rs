@@ -67,9 +67,10 @@ impl StoredKeyPair {
 /// The previous and the new join line of a host, each identified by the fingerprint of its key.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct JoinLineIds {
-    /// The join line with which the stored gossip keys were written.
+    /// Fingerprint of the join line that was in use when the gossip keys were saved.
     pub(crate) stored: Option<Id>,
-    /// The configured join line, if the stored keys do not know it.
+    /// Fingerprint of the currently configured join line; `None` if the saved gossip keys already
+    /// belong to that line.
     pub(crate) new: Option<Id>,
 }
 

@@ -54,7 +54,7 @@ pub struct KeyStore {
     changing: Mutex<()>,
     /// The keys and roster last written to disk. Locked while the files are written.
     saved: Mutex<SavedKeysAndRoster>,
-    /// Names of the members whose last exchange has failed.
+    /// Names of the members with which the last exchange of gossip keys failed.
     missed: Mutex<BTreeSet<String>>,
     /// Notified when a member is added to `missed`.
     pub(crate) missed_exchange: Notify,
@@ -63,8 +63,9 @@ pub struct KeyStore {
     synced_followers: Mutex<(BTreeSet<String>, Option<Key>)>,
     /// A key that no other host has. Gossip uses it once this host is expelled.
     isolation_key: Key,
-    /// Whether this host is asking another cluster for admission. Two hosts that admitted each
-    /// other at once would both be left without keys.
+    /// Whether this host is asking another cluster for admission. Meanwhile it admits no other
+    /// host, because two hosts that admitted each other at the same time would both be left without
+    /// keys.
     pub(crate) is_switching_cluster: AtomicBool,
     /// Gossip handle and address of the running agent. Set only in the temporary store that tests a
     /// join line; see [`crate::join::trial_join`].
@@ -183,9 +184,9 @@ impl KeyStore {
         self.effective_gossip_keys_of(&self.trust())
     }
 
-    /// Returns the keys that gossip should use. An expelled host gets a key that no other host has:
-    /// with the old keys, it could join a member that has lost its state and restarted with its
-    /// original join line.
+    /// Returns the keys that gossip should use. If this host was expelled, it gets a key that no
+    /// other host has. With the old keys, it could still gossip with a member that has lost its
+    /// state and fallen back to the key in its original join line.
     fn effective_gossip_keys_of(&self, trust: &TrustState) -> KeyDocument {
         match trust.roster.expulsion_of(self.own.fingerprint) {
             Some(_) => KeyDocument::new(self.isolation_key.clone(), false),
@@ -205,7 +206,7 @@ impl KeyStore {
         &self.own
     }
 
-    /// Returns a record of this host acting at the current time.
+    /// Returns an audit record with this host's name and fingerprint and the current time.
     pub(crate) fn new_host_action(&self) -> HostAction {
         HostAction {
             at: now(),
@@ -263,14 +264,15 @@ impl KeyStore {
         self.is_switching_cluster.store(is_moving, Ordering::SeqCst);
     }
 
-    /// Whether the key in the join line admits no host any more.
+    /// Whether the key in this host's join line has been retired, so that other hosts can no longer
+    /// join with that line.
     pub(crate) fn is_join_line_outdated(&self) -> bool {
         let document = self.key_document();
         !self.token.is_invitation && document.keys().all(|key| *key != self.token.key)
     }
 
-    /// Whether the join line's cluster has admitted this host, or the operator has run a command
-    /// for that cluster on it.
+    /// Whether this host now belongs to the cluster in its join line. That is the case once it has
+    /// gossip peers, or once a peer or an operator's command has changed its keys or roster.
     fn has_joined_new_cluster(&self, trust: &TrustState) -> bool {
         let has_peers = self
             .gossip()
@@ -291,7 +293,7 @@ impl KeyStore {
         members
     }
 
-    /// Whether a member of this name announces this key.
+    /// Whether the member called `name` announces the host key with this `fingerprint`.
     pub(crate) fn member_has_host_key(&self, name: &str, fingerprint: Fingerprint) -> bool {
         let member = self.gossip().and_then(|gossip| gossip.member(name));
         member.is_some_and(|member| member_meta::host_key(&member.meta) == Some(fingerprint))
@@ -348,7 +350,7 @@ impl KeyStore {
         }
     }
 
-    /// Records the result of an exchange with a member.
+    /// Records whether an exchange of gossip keys with the named member succeeded.
     pub(crate) fn record_exchange(&self, name: &str, has_succeeded: bool) {
         let mut missed = lock(&self.missed);
         if has_succeeded {
@@ -361,8 +363,8 @@ impl KeyStore {
         }
     }
 
-    /// Returns the names of those `members` whose last exchange has failed, and forgets all other
-    /// hosts.
+    /// Returns the names of those `members` with which the last key exchange failed. Also forgets
+    /// the failures of hosts that are not in `members`.
     pub(crate) fn members_with_missed_exchanges(&self, members: &[Member]) -> BTreeSet<String> {
         let mut missed = lock(&self.missed);
         missed.retain(|name| members.iter().any(|member| member.name == *name));
@@ -374,7 +376,8 @@ impl KeyStore {
     pub(crate) fn survives_restart(&self) -> bool {
         let document = self.key_document();
         let is_saved = self.save(Roster::eq_ignoring_hosts);
-        // Without the file, the agent starts with the key of its token alone.
+        // Unsaved keys also survive if they match the join token, because an agent without a key
+        // file starts with the token's key.
         is_saved || (self.token.key == *document.primary() && !document.has_next_key())
     }
 
@@ -393,8 +396,8 @@ impl KeyStore {
     fn save(&self, is_current: fn(&Roster, &Roster) -> bool) -> bool {
         let mut saved = lock(&self.saved);
         if let Some(path) = self.directory.path() {
-            // Try on every save, as the state directory may have been repaired. If this fails,
-            // commands report the missing directory.
+            // Try to create the proof directory on every save, as the state directory may have been
+            // repaired since startup. A failure is ignored here: CLI commands report it.
             command_proof::create_proof_directory(path);
         }
         if self.lacks_keys() {
@@ -431,8 +434,8 @@ impl KeyStore {
         saved.document.is_some()
     }
 
-    /// Modifies the keys and roster, applies the result to gossip, and saves it unless only
-    /// enrolments have changed. Blocks.
+    /// Modifies the keys and roster, applies the result to gossip, and saves it. A change that only
+    /// affects the roster's host list is not saved. Blocks.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut TrustState) -> T) -> T {
         let changing = lock(&self.changing);
         let before = self.trust();
@@ -496,8 +499,8 @@ impl KeyStore {
         let mut expelled = roster.expelled_fingerprints();
         expelled.remove(&self.own.fingerprint);
         let marks = expelled.into_iter().map(member_meta::host_key_field);
-        // A busy gossip task may drop this request. An expelled host is then still declared dead
-        // once the cluster has dropped the old gossip key.
+        // The gossip task drops the ban if its queue is full. That is tolerable: the expelled host
+        // is still declared dead once the cluster has retired the old gossip key.
         gossip.ban(marks.map(Into::into).collect());
     }
 }

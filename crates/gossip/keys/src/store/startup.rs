@@ -68,11 +68,11 @@ pub enum StoredKeysMatch {
     None,
     /// The stored keys belong to the join line's cluster, and the host keeps using them.
     Same,
-    /// The stored keys belong to another cluster, or are useless since an expulsion.
+    /// The stored keys belong to another cluster, or became useless when this host was expelled.
     Other,
 }
 
-/// The state of a host that starts with a join line.
+/// The identity, gossip keys and roster that a host loads when it starts with a join line.
 #[derive(Debug)]
 pub(crate) struct StartupKeys {
     pub(crate) own: HostIdentity,

@@ -84,7 +84,8 @@ pub enum NewClusterKeyError {
 /// If the host has the keys of another cluster, or cannot store a key.
 pub fn new_cluster_key(directory: &StateDirectory, name: &str) -> Result<Key, NewClusterKeyError> {
     if let Some(StoredKeys { document, token }) = load_keys(directory) {
-        // `join-token` created this key, so other hosts may already have its join line.
+        // Reuse a key that the `join-token` command has created: other hosts may already have a
+        // join line with it.
         if token.is_none() && document.protection == EncryptionMode::Private {
             return Ok(document.primary().clone());
         }

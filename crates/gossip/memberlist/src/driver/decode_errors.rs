@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use crate::wire::WireError;
 use crate::wire::error::EncryptionProblem;
 
-/// How long an address must cause no error of a kind before that kind is logged for it again.
+/// Repeated errors of one kind from one address are logged again only after this long without such
+/// an error.
 const LOG_SUPPRESSION_PERIOD: Duration = Duration::from_secs(3600);
 /// Maximum number of remembered (error kind, address) pairs. Beyond it, errors for new pairs are
 /// not logged until old pairs expire.
@@ -71,7 +72,8 @@ impl ErrorLog {
             ERROR_KIND_PLAINTEXT => tracing::warn!(
                 "{peer} does not encrypt its gossip, so this host ignores it ({reason})"
             ),
-            // This is a response to our own request, so suggesting an allow list would not help.
+            // The peer rejected a request from this host, so omit the usual advice to set an allow
+            // list.
             "stream_refused" => tracing::warn!(%peer, %reason, "a peer refuses this host"),
             _ => {
                 tracing::warn!(%peer, kind, %reason, remedy = "set SIDECAR_GOSSIP_ALLOW to the networks of your hosts", "dropped input of a peer");

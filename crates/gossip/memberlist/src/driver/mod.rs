@@ -49,8 +49,9 @@ pub use self::streams::{
 };
 pub use crate::node::{Config, Event, LostMember, Member, TcpOnlyMember};
 
-/// The application's side of state exchanges (push/pull). All methods but the last two are called
-/// on blocking threads, possibly several at once.
+/// The application's side of state exchanges (push/pull). All methods except
+/// `responds_when_detached` and `long_poll` are called on blocking threads, possibly several at
+/// once.
 pub trait Delegate: Send + Sync + 'static {
     /// Returns the complete application state for a state exchange; empty for none. `join` is true
     /// for an explicit join.
@@ -385,7 +386,7 @@ impl Handle {
 
     /// Starts a state exchange with a random member.
     pub fn exchange_with_random_member(&self) {
-        // Dropped only if the command queue is full.
+        // Ignore the result: if the command queue is full, the exchange is skipped.
         let _ = self
             .inner
             .core

@@ -9,7 +9,7 @@ use super::StartError;
 
 /// Requested size of the socket buffers, halved until the system accepts it.
 const SOCKET_BUFFER_BYTES: usize = 2 << 20;
-/// Smallest requested size; below it the system's default is no worse.
+/// Smallest socket buffer size to request. Below this, the system's default is just as good.
 const SOCKET_BUFFER_BYTES_MIN: usize = 64 << 10;
 /// Backlog of the TCP listener. Large, because other protocols on the port may connect in bursts.
 const LISTEN_BACKLOG: u32 = 1024;
@@ -51,7 +51,8 @@ pub(super) fn canonical_addr(peer: SocketAddr) -> SocketAddr {
     SocketAddr::new(peer.ip().to_canonical(), peer.port())
 }
 
-/// Destination of a datagram in the form that a socket bound to `bound` requires.
+/// Returns the destination `to` in the form that a socket bound to `bound` requires: an IPv6 socket
+/// needs IPv4 addresses in their IPv4-mapped form.
 pub(super) fn destination_for_socket(bound: SocketAddr, to: SocketAddr) -> SocketAddr {
     match (bound, to) {
         (SocketAddr::V6(_), SocketAddr::V4(to)) => {

@@ -208,8 +208,8 @@ impl Streams {
         );
         let sealed = tokio::task::spawn_blocking(move || {
             ours.user_state = match role {
-                // Send no state while detached, or peers would use the state of a node that they
-                // cannot reach.
+                // Send no application state while detached. Otherwise peers would act on the state
+                // of a node that they cannot reach.
                 _ if is_detached => Bytes::new(),
                 ExchangeRole::Initiator(_) => delegate.initial_state(peer.as_ref(), join),
                 ExchangeRole::Responder { theirs, .. } => delegate.reply(&theirs, join),

@@ -28,8 +28,8 @@ use crate::wire::message::{
     Ack, Alive, FailureReport, Message, MessageRef, NodeState, PushNode, PushPull, socket_addr,
 };
 
-/// How long messages from a node of another cluster are dropped. Covers that node's suspicion
-/// timeout for this one, plus the time for which it gossips to dead members.
+/// How long messages from a node of another cluster are dropped. This is long enough for that node
+/// to declare the local node dead, and then to stop gossiping to it.
 const FOREIGN_NODE_TTL: Duration = Duration::from_secs(60);
 /// Minimum interval between state exchanges with members that do not know this node. The limit
 /// matters behind NAT, where no member recognises this node's source address.
@@ -114,8 +114,8 @@ impl Node {
             (None, Some(theirs)) => self.set_cluster(*theirs),
             (Some(ours), Some(_)) if !clusters.contains(&ours) => {
                 self.add_foreign_nodes(now, live_rows(table).map(address_of));
-                // Do not reply to a peer without support for identities, which would merge the
-                // reply.
+                // Do not reply to a peer that does not support cluster identities, because it would
+                // merge the reply into its table.
                 if self.decode_membership(&sender.meta).is_none() {
                     return Err(OtherClusterError { reply: None });
                 }
@@ -211,7 +211,8 @@ impl Node {
             }
             return false;
         }
-        // A member whose seeds have changed may have moved to another cluster.
+        // This node has no cluster identity yet. Adopt the member's identity only if its seed list
+        // is unchanged: with other seeds, it may have moved to another cluster.
         let before = existing.and_then(|entry| self.decode_membership(&entry.meta));
         let has_stayed = before.is_some_and(|before| before.seeds == seeds);
         if has_stayed {
@@ -286,7 +287,8 @@ impl Node {
     pub(super) fn respond_to_foreign_node(&mut self, from: SocketAddr, message: &MessageRef<'_>) {
         let us = self.config.name.as_str();
         match message {
-            // Use a wrong sequence number so that the probe fails.
+            // Reply with a wrong sequence number, so that the foreign node's probe of this node
+            // fails.
             Message::Ping(ping) if ping.node == us => self.send_identity(from, !ping.seq_no),
             Message::Suspect(suspect) if suspect.node == us && self.cluster().is_some() => {
                 let leave = Message::Dead(FailureReport::leave(us, suspect.incarnation));

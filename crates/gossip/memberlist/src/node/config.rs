@@ -39,7 +39,7 @@ pub enum Profile {
     /// The fork inside Go Sidecar. It does not know the state *left*, which is therefore sent as
     /// *dead*.
     GoSidecar,
-    /// HashiCorp 0.1.6 and later: *left* is sent as such.
+    /// HashiCorp memberlist 0.1.6 and later, which supports the state *left*.
     HashiCorp,
 }
 
@@ -135,8 +135,8 @@ pub struct Config {
     pub indirect_checks: usize,
     /// Whether to try a TCP ping along with the indirect probes. Default yes.
     pub tcp_pings: bool,
-    /// Upper limit of the health score plus one: an unhealthy node probes at most this many times
-    /// slower. Default 8.
+    /// Maximum factor by which an unhealthy node slows its probes. The health score stays below
+    /// this value. Default 8.
     pub awareness_max_multiplier: u32,
 
     /// Suspicion multiplier: the minimum suspicion timeout is `suspicion_mult` × max(1,
@@ -144,8 +144,8 @@ pub struct Config {
     pub suspicion_mult: u32,
     /// Maximum suspicion timeout, as a multiple of the minimum. Default 6.
     pub suspicion_max_timeout_mult: u32,
-    /// Time after a member's death from which a node at another address may take over its name.
-    /// Default 30 s; zero: never. A member that left can be replaced at once.
+    /// How long a member must be dead before a node at another address may take over its name.
+    /// Default 30 s; zero means never. A member that left can be replaced at once.
     pub dead_node_reclaim: Duration,
 
     /// Size limit of a datagram, label and encryption included, in bytes. The longest possible
@@ -154,7 +154,7 @@ pub struct Config {
     pub udp_buffer_size: usize,
     /// Compress datagrams that shrink, and all streams. Default yes.
     pub compression: bool,
-    /// Timeout for connecting, for reading and for writing a stream, each. Default 10 s.
+    /// Timeout that applies separately to connecting, reading and writing a stream. Default 10 s.
     pub tcp_timeout: Duration,
 
     /// Limit on members in the table; others are rejected and counted. Default 16 384.

@@ -104,9 +104,9 @@ impl Node {
         if is_own {
             self.events.push_back(Event::Contested);
         } else if is_live {
-            // The node that claims the name learns of its current owner from any push/pull, but the
-            // owner would not learn of the claim, which is not gossiped. So forward the claim to
-            // the owner, before it mistakes the other node's records for old ones of its own.
+            // Forward the claim to the name's current owner. The claimant learns of the owner from
+            // any push/pull, but the claim is not gossiped. Unaware of the conflict, the owner
+            // would mistake the claimant's records for old ones of its own.
             let claim = self.encode(&Message::Alive(alive.clone()));
             self.send(existing, &[claim], false);
         }
@@ -121,7 +121,7 @@ impl Node {
         }
     }
 
-    /// Whether a conflict is under examination in which this address is pinged.
+    /// Whether this address is being pinged to resolve an address conflict.
     #[cfg(feature = "sim")]
     pub(crate) fn is_disputed_addr(&self, addr: SocketAddr) -> bool {
         self.address_conflicts.values().any(|conflict| {
@@ -200,7 +200,8 @@ impl Node {
         is_own
     }
 
-    /// Decides between two live nodes of one name and one node that has moved.
+    /// Ends an address conflict: decides from the pings whether two live nodes share the name, or
+    /// one node has moved.
     fn resolve_conflict(&mut self, now: Instant, name: &str) {
         self.timers.cancel(&Timer::AddressConflict(name.to_owned()));
         let Some(conflict) = self.address_conflicts.remove(name) else {
@@ -210,8 +211,9 @@ impl Node {
         let Some(entry) = self.table.find(name) else {
             return;
         };
-        // The node may have announced its move in the meantime. And once this node is leaving, no
-        // alive message may bring it back.
+        // Nothing to do if the table already has the new address, because the node announced its
+        // move in the meantime. Also stop if the local node is leaving: announcing a move would
+        // bring it back with an alive message.
         if entry.addr() == claimed || self.leaving {
             return;
         }
@@ -223,7 +225,7 @@ impl Node {
         }
     }
 
-    /// Reports two live nodes of one name.
+    /// Tells the application that two live nodes have the same name.
     fn report_conflict(&mut self, now: Instant, claim: &Alive) {
         let limits = self.rate_limits.entry(claim.node.clone()).or_default();
         limits.last_conflict_event = Some(now);
@@ -279,7 +281,8 @@ impl Node {
     /// Announces this node's address change: a leave message for the old address, which was used up
     /// to `incarnation`, then an alive message for the current one.
     fn announce_own_move(&mut self, incarnation: u32) {
-        // A leave message at the highest incarnation could never be refuted.
+        // Stay below the maximum incarnation, because a leave message at the maximum could never be
+        // refuted.
         let left_at = self.incarnation.max(incarnation).min(u32::MAX - 1);
         self.incarnation = left_at + 1;
         self.members_version += 1;

@@ -33,8 +33,9 @@ const CHECKS_PER_TABLE_MAX: usize = 16;
 /// Maximum number of accused members whose response is pending.
 const PENDING_CHECKS_MAX: usize = 64;
 
-/// Long-dead members that must return with a newer incarnation within [`MASS_REJOIN_WINDOW`] before
-/// the others are accepted without one.
+/// Number of long-dead members that must return with a newer incarnation within
+/// [`MASS_REJOIN_WINDOW`] to indicate a healed partition. Other long-dead members are then accepted
+/// as alive without a newer incarnation.
 const MASS_REJOIN_THRESHOLD: usize = 3;
 const MASS_REJOIN_WINDOW: Duration = Duration::from_secs(10);
 
@@ -51,8 +52,8 @@ struct ConflictingRow {
 #[derive(Debug)]
 struct PendingRefutation {
     incarnation: u32,
-    /// The member that declared the death; `None` for a push/pull row, which only leads to a
-    /// suspicion.
+    /// The member that sent the dead message. `None` if the report came from a peer's member table,
+    /// in which case the accused member only becomes suspect.
     declared_by: Option<String>,
     until: Instant,
 }
@@ -115,8 +116,9 @@ impl Node {
             && self.conflict_checks.is_mass_rejoin(now)
     }
 
-    /// Adds a contradicting row to the sample. The row lists a member as alive that is not alive
-    /// here, or accuses a member that is alive here (`accused`).
+    /// Offers a row that contradicts the local table to the random sample of rows to verify.
+    /// `accused` is the row's incarnation if the row lists a locally alive member as suspect or
+    /// dead, and `None` for the opposite contradiction.
     pub(super) fn sample_conflicting_row(&mut self, name: String, accused: Option<u32>) {
         let row = ConflictingRow { name, accused };
         let conflict_checks = &mut self.conflict_checks;

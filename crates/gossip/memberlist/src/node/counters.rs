@@ -24,7 +24,8 @@ pub struct Counters {
     pub acks_unknown: u64,
     /// Pings that were ignored because they named another node.
     pub pings_for_others: u64,
-    /// Pings and relay requests dropped because their datagram had more than four.
+    /// Pings and relay requests dropped because their datagram contained more than four such
+    /// requests.
     pub requests_over_limit: u64,
     /// Relay requests rejected because the target was unknown or the limit was reached.
     pub relays_refused: u64,
@@ -42,8 +43,8 @@ pub struct Counters {
     pub deaths_applied: u64,
     /// Suspect or dead messages about this node that it refuted.
     pub refutations: u64,
-    /// Suspect or dead messages about this node with an incarnation far beyond its own, so corrupt
-    /// or forged.
+    /// Suspect or dead messages about this node whose incarnation was so far above its own that
+    /// they must be corrupt or forged.
     pub far_accusations: u64,
     /// Suspect or dead messages dropped because their maximum incarnation could never be refuted.
     pub irrefutable_refused: u64,
@@ -57,7 +58,8 @@ pub struct Counters {
     /// Long-dead members accepted as alive without a newer incarnation, because many members were
     /// rejoining at once.
     pub believed_back: u64,
-    /// Already refuted suspect or dead messages to which this node replied with its alive message.
+    /// Times that this node resent its alive message in reply to a suspect or dead message that it
+    /// had already refuted.
     pub old_accusations_answered: u64,
     /// Suspect messages resent to suspects that this node could not reach.
     pub suspects_reminded: u64,

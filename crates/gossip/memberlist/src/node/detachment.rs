@@ -83,8 +83,9 @@ impl Node {
             self.replace_table(now, rows);
             return digest;
         }
-        // Skip suspect and dead rows, and leave those to probes and state exchanges. Nodes that the
-        // peer merely cannot reach would refute them at once, and their state would flap faster.
+        // Skip suspect and dead rows; probes and state exchanges detect failures. The peer may
+        // merely be unable to reach those nodes. They would refute the report at once, so merging
+        // it would only make their state flap faster.
         for row in rows {
             if matches!(row.state, NodeState::Alive | NodeState::Left) {
                 self.merge_node(now, row);
@@ -136,8 +137,8 @@ impl Node {
                 self.handle_reaped_member(entry);
                 continue;
             }
-            // Report a member that has been reaped in the meantime as left, not dead, to avoid a
-            // false alarm.
+            // If the peer has already reaped the member, it is unknown how the member departed.
+            // Report it as left rather than dead, to avoid a false alarm.
             let state = *departures.get(&entry.name).unwrap_or(&NodeState::Left);
             self.rejoin
                 .remember_lost_member(&entry.name, entry.addr(), state, now);
@@ -166,7 +167,8 @@ impl Node {
     /// precedes it in the datagram, because a member that has declared this node dead would ignore
     /// the leave and keep retrying the node for days.
     fn send_detach_leave(&mut self, listed: u32) {
-        // A leave message at the highest incarnation could never be refuted.
+        // Stay below the maximum incarnation, because a leave message at the maximum could never be
+        // refuted.
         self.incarnation = self.incarnation.max(listed).min(u32::MAX - 2) + 1;
         let Some(own) = self.table.find_mut(&self.config.name) else {
             return;

@@ -61,7 +61,8 @@ impl Node {
             return;
         }
         let key = self.user_broadcast_key(key);
-        // A receiver that has missed the queued full message could not apply the short form.
+        // Use the short form only if no earlier full message with this key is still queued. A
+        // receiver that has missed that message could not apply the short form.
         let (payload, lazy_push_only) = match &priority.brief {
             Some(brief) if !self.user.is_for_all_members(&key) => (brief.clone(), true),
             _ => (payload, false),
@@ -69,7 +70,8 @@ impl Node {
         let datagram_bytes =
             COMPOUND_HEADER_BYTES + PART_OVERHEAD_BYTES + USER_TYPE_BYTES + payload.len();
         if datagram_bytes > self.packet_budget {
-            // This message does not enter the queue, but still replaces the older one there.
+            // An oversized message bypasses the queue, but still supersedes a queued message with
+            // the same key.
             self.user.remove(&key);
             self.broadcast_by_stream(&payload, lazy_push_only);
             return;
@@ -138,14 +140,15 @@ impl Node {
         }
     }
 
-    /// Runs a gossip round: sends successive batches of broadcasts to the same few members. If
-    /// there is no receiver, the queue is left alone, so no transmit is wasted.
+    /// Runs a gossip round: sends successive batches of broadcasts to a few random members. Without
+    /// any receiver, the queue is left unchanged, so that no transmit is wasted.
     ///
-    /// No broadcast is sent twice in a round. The Go fork allows that, and so can use up all
-    /// transmits of a message on the same few members, while the others never receive it.
+    /// Each broadcast is sent at most once per round. Go Sidecar's memberlist fork may repeat it,
+    /// and so can use up all its transmits on the same few members while the others never receive
+    /// it.
     ///
-    /// Returns `true` if there was a broadcast and a receiver. If a receiver joins later, its
-    /// announcement re-arms the gossip timer.
+    /// Returns `true` if there was both a broadcast and a receiver. If a receiver joins later, its
+    /// alive message re-arms the gossip timer.
     pub(super) fn gossip(&mut self, now: Instant) -> bool {
         self.counters.gossip_rounds += 1;
         // Reset both byte budgets, which apply per gossip interval.
@@ -189,8 +192,9 @@ impl Node {
             .collect()
     }
 
-    /// Sends broadcasts that should not wait for the gossip round, within the byte budget of this
-    /// interval. The queues remain as they are: the rounds repeat the broadcasts for reliability.
+    /// Sends the broadcasts that should not wait for the next gossip round, as far as this
+    /// interval's byte budget allows. They stay in the transmit queues, so that gossip rounds
+    /// repeat them for reliability.
     pub(super) fn send_eager(&mut self) {
         if self.eager.is_empty() {
             return;
@@ -282,8 +286,9 @@ impl Node {
     fn put_broadcasts_back(&mut self) {
         let limit = transmit_limit(self.config.retransmit_mult, self.table.len());
         self.membership.put_back(limit);
-        // A member without lazy push is only occasionally among the receivers of a round, so it
-        // needs the full number of transmits.
+        // Use the lower limit only if all members support lazy push. A member without it is only
+        // occasionally among a round's receivers, so reaching it takes the full number of
+        // transmits.
         let user_limit = if self.all_support_lazy_push() {
             self.advertise_round_limit(limit)
         } else {

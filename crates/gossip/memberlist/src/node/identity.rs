@@ -24,8 +24,8 @@ use super::timers::Timer;
 use super::{Event, LEAVE_TARGETS_MAX, Member, Node};
 use crate::wire::message::{Alive, FailureReport, Message, NodeState};
 
-/// How long no member may join before a cluster identity is generated. Two probe intervals, so that
-/// an existing cluster that still lists this node has time to contact it.
+/// How long the membership must go without a new member before a cluster identity is generated. Two
+/// probe intervals give an existing cluster that still lists this node time to contact it.
 const CLUSTER_ID_CREATION_DELAY: Duration = Duration::from_secs(2);
 /// How long after startup a node waits for missing seeds before it generates a cluster identity
 /// without them.

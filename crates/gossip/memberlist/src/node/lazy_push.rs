@@ -33,8 +33,8 @@ use super::{Event, Node, StreamRequest};
 use crate::wire::encode_message;
 use crate::wire::message::Message;
 
-/// First byte of *IHAVE* and *IWANT*. No JSON begins with it, and no message of Serf, which numbers
-/// its types from 0.
+/// First byte of *IHAVE* and *IWANT* messages. It cannot clash with application messages: JSON
+/// never begins with this byte, and Serf numbers its message types from 0.
 const LAZY_PUSH_MAGIC: u8 = 0xd2;
 const IHAVE: u8 = b'H';
 const IWANT: u8 = b'W';
@@ -49,8 +49,8 @@ const ADVERTISE_ROUNDS_MAX: u32 = 12;
 /// Limit on message IDs sent in one round.
 const IDS_PER_ROUND_MAX: usize = 2048;
 
-/// Minimum time for which a message is remembered as seen; the maximum is twice that. Longer than
-/// its ID is gossiped.
+/// Minimum time for which a message is remembered as seen; the maximum is twice that. It must
+/// exceed the time for which the message's ID is gossiped.
 const SEEN_MESSAGE_TTL_MIN: Duration = Duration::from_secs(5);
 /// Maximum number of messages remembered per `SEEN_MESSAGE_TTL_MIN` period. Beyond it, the oldest
 /// are forgotten sooner.
@@ -259,10 +259,12 @@ impl Node {
         }
     }
 
-    /// Repeats requests for messages that have not arrived: the request or the answer was lost, and
-    /// the ID may not be gossiped any more. After the last attempt a state exchange brings the
-    /// message. Only members receive repeated requests, so that one forged datagram cannot trigger
-    /// many datagrams to a foreign address.
+    /// Repeats the *IWANT* requests for messages that have not arrived. This is needed because the
+    /// request or its response may be lost after gossip has stopped advertising the ID. After the
+    /// last attempt, a state exchange fetches the message.
+    ///
+    /// Requests are repeated only to members, so that one forged datagram cannot trigger many
+    /// datagrams to a foreign address.
     pub(super) fn retry_requests(&mut self, now: Instant) {
         let retry_after = self.config.gossip_interval;
         let mut late: BTreeMap<SocketAddr, Vec<u32>> = BTreeMap::new();

@@ -25,9 +25,9 @@ const INCARNATION_GAP_MAX: u32 = 1 << 20;
 /// Three confirmations are needed.
 const PROBERS_PER_SUSPECT: f64 = 10.0;
 
-/// At most one in this many members, but at least one, may be declared dead early for being
-/// unresponsive. If more are unresponsive at once, the network has probably failed and the hosts
-/// will be back.
+/// Allows an early death only while at most one in this many members is unresponsive; a single
+/// unresponsive member always qualifies. If more are unresponsive at once, the network has probably
+/// failed and the hosts will be back.
 const MEMBERS_PER_EARLY_DEATH: usize = 10;
 /// How long after its death a member still counts as unresponsive for `MEMBERS_PER_EARLY_DEATH`.
 const RECENT_DEATH_WINDOW: Duration = Duration::from_secs(5);
@@ -121,7 +121,7 @@ impl Node {
         }
     }
 
-    /// Whether an announcement from another address may take over this name.
+    /// Whether a node at another address may take over the name of `entry`.
     fn can_reclaim_name(&self, now: Instant, entry: &MemberEntry) -> bool {
         let reclaim = self.config.dead_node_reclaim;
         match entry.state {
@@ -210,8 +210,9 @@ impl Node {
         self.events.len() < before
     }
 
-    /// Handles an announcement of the local node by a peer. After a restart it shows that the
-    /// cluster remembers a newer or different version of this node.
+    /// Handles an alive message about the local node that arrives from a peer. Refutes it if it is
+    /// newer than this node's own or differs from it, as happens when the cluster remembers this
+    /// node from before a restart.
     fn handle_own_alive(&mut self, alive: &Alive) {
         let Some(entry) = self.table.find(&self.config.name) else {
             return;
@@ -432,8 +433,9 @@ impl Node {
         self.events.push_back(Event::Left(member));
     }
 
-    /// Whether to reject a peer's report about another node because it has the maximum incarnation
-    /// and could never be refuted. Such reports from local probes are applied, but not gossiped.
+    /// Returns `true`, and counts the rejection, if a peer accuses another node at the maximum
+    /// incarnation, which that node could never refute. Such a report from a local probe is not
+    /// rejected: it is applied, but not gossiped.
     fn reject_irrefutable(&mut self, incarnation: u32, name: &str, source: ReportSource) -> bool {
         let refused =
             incarnation == u32::MAX && name != self.config.name && source == ReportSource::Peer;

@@ -112,8 +112,8 @@ use crate::wire::{ClusterFilter, PacketBuilder, WireError, read_packet};
 /// Limit on outstanding pings relayed for other members.
 const RELAYED_PINGS_MAX: usize = 1024;
 
-/// Limit on pings and relay requests answered per datagram, so that one datagram cannot trigger
-/// many.
+/// Maximum number of pings and relay requests that are handled per received datagram, so that one
+/// datagram cannot trigger many replies.
 const REQUESTS_PER_DATAGRAM_MAX: usize = 4;
 
 /// Maximum number of members that receive the leave message directly, in addition to gossip.
@@ -135,8 +135,8 @@ pub struct Transmit {
 /// A request from the node to its driver for work that needs a TCP connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamRequest {
-    /// Exchange states with a member or a seed. The only result to return is the peer's state, to
-    /// [`Node::merge`].
+    /// Exchange states with a member or a seed. The driver passes the peer's state to
+    /// [`Node::merge`], and reports nothing else.
     PushPull {
         /// Address of the receiver.
         to: SocketAddr,
@@ -212,7 +212,7 @@ pub enum Event {
     RemoteState {
         /// Bytes as written by the peer's delegate.
         state: Bytes,
-        /// Whether the exchange was an explicit join, of either side.
+        /// Whether the exchange was an explicit join, whichever side started it.
         join: bool,
     },
 }
@@ -270,13 +270,14 @@ pub struct Node {
     user_unnamed: u64,
     /// Encoded broadcasts to send before the next gossip round, membership messages first.
     eager: VecDeque<EagerBroadcast>,
-    /// Number of urgent broadcasts in `eager`, which are in front.
+    /// Number of urgent broadcasts at the front of `eager`.
     eager_urgent: usize,
     eager_bytes_spent: usize,
     /// The datagram under construction; empty between calls.
     packet: PacketBuilder,
 
-    /// Multiple of the push/pull interval with which the next state exchange was scheduled.
+    /// Factor by which the push/pull interval was scaled for the cluster's size when the next state
+    /// exchange was scheduled.
     push_pull_scale: u32,
     /// Partner of the last state exchange that this node chose, for lookups by address.
     push_pull_partner: Option<String>,
@@ -368,7 +369,8 @@ impl Node {
         }
         if self.gossip_enabled() {
             self.gossip_phase = now + self.random_within(self.config.gossip_interval);
-            // The announcement of this node is already queued.
+            // Arm the gossip timer right away, because this node's own alive message is already
+            // queued.
             self.timers.arm(Timer::Gossip, self.gossip_phase);
         }
         if !self.config.push_pull_interval.is_zero() {
@@ -386,7 +388,7 @@ impl Node {
 
     // Inputs
 
-    /// Advances the clock before an input that carries no time.
+    /// Advances the node's clock. Call this before methods that take no `now` argument.
     pub fn advance_clock(&mut self, now: Instant) {
         self.clock = self.clock.max(now);
     }
@@ -530,9 +532,9 @@ impl Node {
         self.membership.len() + self.user.len() > 0
     }
 
-    /// Arms the gossip timer for a queued broadcast, which leaves with the next gossip tick. Ticks
-    /// stop while the queue is empty or no peer can receive gossip. When they resume they keep
-    /// their phase.
+    /// Arms the gossip timer, unless it is running, so that a newly queued broadcast is sent with
+    /// the next tick. The timer stops while the queue is empty or no peer can receive gossip, and
+    /// resumes on its original schedule.
     fn wake_gossip(&mut self) {
         if self.gossip_enabled() && !self.timers.is_armed(&Timer::Gossip) {
             self.arm_gossip();

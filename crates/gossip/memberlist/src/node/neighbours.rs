@@ -13,7 +13,7 @@ use super::Node;
 use super::timers::Timer;
 use crate::wire::message::NodeState;
 
-/// Time from a heartbeat until the next one is late, in probe intervals.
+/// How long to wait for the next heartbeat before probing the neighbour, in probe intervals.
 const HEARTBEAT_TIMEOUT_INTERVALS: f64 = 1.05;
 
 /// Names of the live members before and after this one in the ring.
@@ -71,7 +71,8 @@ impl Node {
         }
     }
 
-    /// Returns whether an ack is a heartbeat of the watched member, and then postpones its probe.
+    /// Checks whether an ack is a heartbeat from the watched neighbour, and if so postpones the
+    /// next probe of that neighbour. Returns whether it was a heartbeat.
     pub(super) fn handle_heartbeat(&mut self, now: Instant, from: SocketAddr, seq_no: u32) -> bool {
         let Some(name) = self.neighbours().watched.clone() else {
             return false;

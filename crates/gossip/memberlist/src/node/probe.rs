@@ -54,7 +54,8 @@ pub(super) struct Probe {
     pub(super) seq_no: u32,
     target: String,
     addr: SocketAddr,
-    /// The target's incarnation at the start of the round, so that a later refutation wins.
+    /// The target's incarnation at the start of the round. A failed probe accuses this incarnation,
+    /// so it cannot override a refutation that arrived during the round.
     incarnation: u32,
     started: Instant,
     deadline: Instant,
@@ -83,8 +84,8 @@ enum TcpPing {
 /// Progress of a TCP ping, as the driver reports it to the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TcpOutcome {
-    /// The host has accepted or refused the connection, or the connection failed on this side. This
-    /// is no sign that the host is off.
+    /// The host accepted or refused the connection, or the attempt failed for a local reason. In
+    /// none of these cases does the host count as unresponsive.
     Reached,
     /// The matching ack has arrived.
     Answered,
@@ -118,9 +119,9 @@ impl Node {
         }
     }
 
-    /// Schedules an extra probe of a member after the current round. An extra probe only suspects a
-    /// host that does not respond to TCP at all, so an agent that was merely killed still has the
-    /// usual time to restart.
+    /// Probes a member outside the regular order, as soon as no other round is running. Such an
+    /// extra probe raises a suspicion only if the host does not react to TCP at all. So if only the
+    /// agent was killed, it still has the usual time to restart.
     pub(super) fn probe_soon(&mut self, now: Instant, target: String) {
         if !self.timers.is_armed(&Timer::ProbeTick) {
             // Probing is disabled, or this node is detached.
@@ -296,9 +297,9 @@ impl Node {
         }
     }
 
-    /// Records the progress of a TCP ping before its deadline. Without a report, the host counts as
-    /// unresponsive. Unless UDP is known to be blocked, the probe round keeps waiting for a UDP ack
-    /// and uses this result only at its end.
+    /// Records the progress of a TCP ping. If the driver reports nothing before the deadline, the
+    /// target host counts as unresponsive. Unless UDP is known to be blocked, the probe round keeps
+    /// waiting for a UDP ack, and uses the TCP result only when the round ends.
     pub fn handle_tcp_ping(&mut self, seq_no: u32, outcome: TcpOutcome) {
         if let Some(name) = self.suspect_for_tcp_ping(seq_no) {
             self.update_suspicion(&name, Suspicion::mark_reachable);
@@ -315,7 +316,8 @@ impl Node {
                 self.record_ack(self.clock, &target);
             }
             if outcome == TcpOutcome::Answered && self.is_tcp_only(&target) {
-                // End the round now: a UDP ack would have arrived earlier.
+                // UDP to this member is blocked, so end the round now. If UDP worked again, its ack
+                // would have arrived before the TCP ack.
                 self.handle_probe_deadline(self.clock);
             }
         } else if outcome == TcpOutcome::Answered
@@ -419,14 +421,16 @@ impl Node {
         self.reminded_suspects().find(is_tested).cloned()
     }
 
-    /// Records that a member has responded. Only acks count, because they respond to a ping by
-    /// name; other datagrams may come from a new owner of the address.
+    /// Records the time of a member's latest ack. Only acks prove that the member is up, because a
+    /// ping names its target. Other datagrams may come from another node that has taken over the
+    /// address.
     pub(super) fn record_ack(&mut self, now: Instant, name: &str) {
         let Some(entry) = self.table.find_mut(name) else {
             return;
         };
         entry.last_ack = Some(now);
-        // The member list exposes this time only for members that are not alive.
+        // `Member::silent_since` exposes `last_ack` only for members that are not alive, so only
+        // then does the member list change.
         if entry.state != NodeState::Alive {
             self.members_version += 1;
         }
@@ -591,9 +595,9 @@ impl Node {
         self.relays.remove(&seq_no);
     }
 
-    /// Destination of a reply: the source of the datagram, unless the sender names the address
-    /// under which it is known here. Any other address would let an attacker aim replies at a
-    /// victim.
+    /// Returns the address to send a reply to. The address in `source` is used only if it has the
+    /// datagram's source IP, or belongs to the live member that `source` names. Otherwise the reply
+    /// goes to `from`, so that an attacker cannot aim replies at a victim.
     fn reply_address(&self, from: SocketAddr, source: Option<&ReplyAddress<&str>>) -> SocketAddr {
         let Some(source) = source.filter(|source| source.port != 0) else {
             return from;

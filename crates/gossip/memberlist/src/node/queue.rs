@@ -156,7 +156,8 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         self.ranks.contains_key(key)
     }
 
-    /// Whether a message of this key is queued for all members, with or without lazy push.
+    /// Whether a message with this key is queued in its full form, which all members understand, as
+    /// opposed to the short form for members with lazy push.
     pub(super) fn is_for_all_members(&self, key: &K) -> bool {
         let entry = self.ranks.get(key).and_then(|rank| self.entries.get(rank));
         entry.is_some_and(|entry| !entry.lazy_push_only)
@@ -200,8 +201,8 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
                 break;
             };
             if rank.0 > class {
-                // The longest entry of the next class may be too long: search again from the top of
-                // that class.
+                // The search has crossed into a later priority class, where the size limit was not
+                // applied. Search again within that class.
                 class = rank.0;
                 passed += 1;
                 if passed > PRIORITY_CLASSES_SEARCHED_MAX {
@@ -254,7 +255,8 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
             .collect()
     }
 
-    /// Counts a transmit for an entry that was received from another member.
+    /// Increments the transmit count of a queued entry, because another member has sent the same
+    /// message to this node.
     pub(super) fn count_received<Q: Ord + ?Sized>(&mut self, key: &Q, limit: u32)
     where
         K: Borrow<Q>,

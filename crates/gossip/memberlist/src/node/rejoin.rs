@@ -39,11 +39,12 @@ const SEEDS_MAX: usize = 256;
 /// Maximum number of reaped members remembered, each for `FAILED_MEMBER_TTL` after its death.
 const FAILED_MEMBERS_MAX: usize = 256;
 const FAILED_MEMBER_TTL: Duration = Duration::from_secs(3 * 24 * 60 * 60);
-/// How long a member restored from the previous run, in which it was alive, is retried after this
-/// node has found another member. Short, because it may have left in the meantime.
+/// How long to keep retrying a member that was alive when the previous run of this process ended.
+/// The time counts from when this node has found another member. It is short, because the member
+/// may have left in the meantime.
 const RESTORED_MEMBER_TTL: Duration = Duration::from_secs(600);
 
-/// A lost member that may be found again.
+/// A member that has failed, left, or not been seen since a restart, and that may return.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostMember {
     /// The member's name. Only a node with this name is accepted at the address.
@@ -56,7 +57,8 @@ pub struct LostMember {
     pub has_left: bool,
 }
 
-/// A lost member that is not in the table.
+/// The address and expiry time of a failed or departed member that is no longer in the member
+/// table.
 #[derive(Debug, Clone, Copy)]
 struct FailedMember {
     addr: SocketAddr,
@@ -144,8 +146,8 @@ enum RejoinCandidate {
 }
 
 impl Node {
-    /// Adds addresses at which the cluster may be found again. To join now, also exchange states
-    /// with each.
+    /// Adds seeds: addresses that are retried in order to find the cluster again. This does not
+    /// join them; to join now, the caller must also exchange states with each.
     pub fn add_seeds(&mut self, now: Instant, seeds: &[SocketAddr]) {
         self.advance_clock(now);
         for seed in seeds {
@@ -169,8 +171,8 @@ impl Node {
         self.add_seeds(now, seeds);
     }
 
-    /// Adds members of an earlier run, which are contacted like those that fail from now on. If no
-    /// other member is known, the first of them are contacted at once.
+    /// Adds members remembered from an earlier run of this process. They are retried like members
+    /// that fail in this run. If this node has no peers, the retries start at once.
     pub fn add_lost_members(&mut self, now: Instant, lost: Vec<LostMember>) {
         self.advance_clock(now);
         for LostMember {
@@ -289,7 +291,8 @@ impl Node {
         self.rejoin.expire(now);
         self.identity.outsiders.retain(|_, until| *until > now);
         let mut candidates = self.rejoin_candidates();
-        // This member's share of the contacts. The fractional part is the probability of one more.
+        // Spread the retries evenly over the live members: `share` is the number of candidates that
+        // this one contacts. It is rounded up or down at random, so that the average is right.
         let share =
             CONTACTS_PER_CANDIDATE * candidates.len() as f64 / (self.live_peers_len() + 1) as f64;
         let targets = (share + self.rng.random::<f64>()) as usize;

@@ -23,8 +23,9 @@ use super::timers::Timer;
 use super::{Member, Node, StreamRequest};
 use crate::wire::message::{Alive, NodeState, PushNode, socket_addr};
 
-/// Delay before choosing a cluster, so that the other seeds can reply. Up to twice as much is added
-/// at random, so that two nodes that are each other's seeds do not swap their clusters.
+/// Delay before choosing a cluster, so that the other seeds can reply. Random jitter of up to twice
+/// this delay is added. Otherwise two nodes that are each other's seeds could each move to the
+/// other's cluster at the same time.
 const CLUSTER_SELECTION_DELAY: Duration = Duration::from_millis(400);
 /// Maximum age of a seed's reply that can still cause a move to its cluster.
 const SEED_REPLY_TTL: Duration = Duration::from_secs(3);
@@ -34,8 +35,8 @@ const SEED_REPLY_TTL: Duration = Duration::from_secs(3);
 pub(super) struct SeedObservation {
     /// The node's name, needed because it may advertise another address.
     name: Option<String>,
-    /// Hash of the node's seed list in its last reply. `seeds_as_member` is the hash from when this
-    /// node first saw it as a member.
+    /// Hash of the seed's own seed list, from its last reply. `seeds_as_member` is the same hash
+    /// from when the seed was first seen as a member.
     seeds: Option<u32>,
     seeds_as_member: Option<u32>,
     /// Cluster and time of the node's last reply, if it came from another cluster.
@@ -169,9 +170,10 @@ impl Node {
         }
     }
 
-    /// Moves this node back to a larger cluster whose only seed it is. This happens when the node
-    /// lost its state and created a new cluster before the old one found it. Otherwise all
-    /// `members` would have to move instead.
+    /// Moves this node into the cluster of `joiner`, if that cluster is larger and has this node as
+    /// its only seed. This happens when the node has lost its state and created a new cluster
+    /// before the old one found it. Otherwise all `members` of the old cluster would have to follow
+    /// their seed into the new one.
     pub(super) fn rejoin_larger_cluster(
         &mut self,
         now: Instant,

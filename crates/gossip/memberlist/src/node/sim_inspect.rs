@@ -61,7 +61,7 @@ impl Node {
         })
     }
 
-    /// Number of armed timers that end a relay.
+    /// Number of armed expiry timers for relayed pings.
     pub(crate) fn relay_timers_len(&self) -> usize {
         let timers = self.timers.iter();
         timers

@@ -13,11 +13,12 @@ use super::table::{Announcement, MemberEntry};
 use super::{Event, Node};
 use crate::wire::message::{NodeState, PushNode};
 
-/// Bytes of a row in a state exchange without name and metadata: field names and small fields.
+/// Size of a table row in a state exchange, excluding the node's name and metadata. It covers the
+/// field names and the small fields.
 const ROW_OVERHEAD_BYTES: usize = 62;
 
-/// Time since the death of members that are dead from the start. Longer than dead members receive
-/// gossip.
+/// How long ago members that start out as dead are taken to have died. It exceeds the time for
+/// which dead members still receive gossip.
 const PREFILLED_DEATH_AGE: Duration = Duration::from_secs(3600);
 
 /// Row of a node's table, shared between nodes.
@@ -38,7 +39,7 @@ impl SharedRow {
         digest::row_hash(self.announcement.hash, self.incarnation, self.state)
     }
 
-    /// Returns the row of the same node in the state dead.
+    /// Returns this row with its state set to dead.
     pub(crate) fn into_dead(self) -> Self {
         Self {
             state: NodeState::Dead,

@@ -11,9 +11,10 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Minimum suspicion timeout for an unresponsive host, in probe intervals. It is longer than the
-/// probe round in which other members confirm the suspicion. Before it, a probe takes up to one
-/// interval to start and one to fail, so all members know of the death within four intervals.
+/// Minimum suspicion timeout for an unresponsive host, in probe intervals. It must exceed one
+/// interval, so that other members can probe the host and confirm the suspicion. The first probe
+/// takes up to one interval to start and another to fail, so all members learn of the death within
+/// four intervals.
 const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
 
 /// The range of a suspicion's timeout, and the numbers of confirmations that shorten it.
@@ -25,8 +26,8 @@ pub(super) struct SuspicionTimeouts {
     pub(super) max: Duration,
     /// Number of confirmations that reduces the timeout to `min`.
     pub(super) confirmations_max: u32,
-    /// Number of confirmations that reduces an unresponsive host's timeout to `silent`. An accuser
-    /// that is itself cut off gets no confirmations.
+    /// Number of confirmations that reduces an unresponsive host's timeout to `silent`. Requiring
+    /// them keeps an accuser that is itself cut off from declaring healthy members dead early.
     pub(super) witnesses: u32,
 }
 
@@ -173,9 +174,12 @@ impl Suspicion {
         self.confirmations >= self.timeouts.confirmations_max
     }
 
-    /// Counts another accuser. Returns `true` if it was new and still wanted. The deadline has then
-    /// moved, and the accusation is worth gossiping. If the shorter timeout has already passed, the
-    /// suspicion ends now: a deadline in the past would look like a pause of this process.
+    /// Counts `accuser` as a confirmation and shortens the timeout. Returns `false` for a known
+    /// accuser, or if there are enough confirmations already; the message then need not be
+    /// gossiped.
+    ///
+    /// The new deadline is never before `now`, because an overdue timer would look like a stall of
+    /// this process.
     pub(super) fn confirm(&mut self, accuser: &str, now: Instant) -> bool {
         if !self.is_new_accuser(accuser) {
             return false;
@@ -191,7 +195,8 @@ impl Suspicion {
         true
     }
 
-    /// Whether this accuser would be counted.
+    /// Whether `accuser` would count as a confirmation: it is new, and more confirmations are
+    /// needed.
     pub(super) fn is_new_accuser(&self, accuser: &str) -> bool {
         let wanted = self.timeouts.confirmations_max.max(self.timeouts.witnesses);
         self.confirmations < wanted && !self.accusers.contains(accuser)

@@ -12,12 +12,14 @@ use crate::wire::message::{FailureReport, NodeState, PushNode, PushPull, Version
 /// Table size up to which every member exchanges states once per interval.
 const PUSH_PULL_SCALE_THRESHOLD: usize = 32;
 
-/// How long after startup or an address change every state exchange re-announces this node. A peer
-/// that knows the node at another address ignores it until that address has expired. Members with
-/// lazy push do not need this, because they compare their tables.
+/// How long after startup or an address change this node re-announces itself with every state
+/// exchange. A peer that knows the node at another address ignores the announcement until the old
+/// address has expired. Members with lazy push do not need the repetition, because they compare
+/// their member tables.
 const REANNOUNCE_DURATION: Duration = Duration::from_secs(300);
 
-/// A node speaks a version that another one does not support. Its state was not merged.
+/// Error for a state exchange in which one node speaks a protocol version that another does not
+/// support. The peer's state was not merged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{protocol} version {spoken} of node {node:?}: the cluster understands {min} to {max}")]
 pub struct MergeError {
@@ -34,8 +36,8 @@ pub struct MergeError {
 }
 
 impl Node {
-    /// Returns the local state for an exchange. Take it before merging the peer's state: a
-    /// restarted node learns from its stale entry here that it must refute.
+    /// Returns the local state for an exchange. Call this before merging the peer's state: a
+    /// restarted peer must see its stale entry in this table, so that it knows to refute it.
     pub fn local_push_pull_state(&self, join: bool) -> PushPull {
         self.push_pull_for_profile(join, self.config.profile)
     }
@@ -69,7 +71,8 @@ impl Node {
         }
     }
 
-    /// Merges the peer's state. `join` is the flag of the request, from either side.
+    /// Merges the peer's state. `join` tells whether the exchange is an explicit join, whichever
+    /// side started it.
     ///
     /// # Errors
     /// If the protocol versions are incompatible. Nothing was merged.

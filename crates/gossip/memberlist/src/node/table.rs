@@ -31,9 +31,9 @@ pub struct Member {
     pub state: NodeState,
     /// Protocol versions that the member supports and speaks.
     pub versions: Versions,
-    /// Time of the member's last response to this node's probes, direct or relayed. `None` if it
-    /// has never responded, and also while it is alive, so that the member list does not change
-    /// with every ack.
+    /// When the member last responded to a probe from this node, directly or through a relay.
+    /// `None` if it never has. Also `None` while the member is alive, so that the member list does
+    /// not change with every ack.
     pub silent_since: Option<Instant>,
 }
 
@@ -67,9 +67,9 @@ pub(super) struct MemberEntry {
 /// Timestamps that rate-limit repeated messages about one node. Few nodes have any.
 #[derive(Debug, Default)]
 pub(super) struct RateLimits {
-    /// When this node last replied to a stale message about that node. A stale alive message gets a
-    /// suspect message in reply. For the local node, a stale suspect or dead message gets an alive
-    /// message.
+    /// When the local node last replied to a stale message about the member. It replies to a stale
+    /// alive message with a suspect message, and to a stale suspect or dead message about itself
+    /// with an alive message.
     pub(super) last_reply: Option<Instant>,
     /// Time of the last report of an address conflict.
     pub(super) last_conflict_event: Option<Instant>,
@@ -253,8 +253,9 @@ impl MemberTable {
         self.cursor = 0;
     }
 
-    /// Returns the next live entry to probe other than `us`. At the end of the cycle it removes and
-    /// returns the entries for which `expired` holds, and shuffles the order.
+    /// Returns the name of the next live member to probe, skipping the local node `us`. At the end
+    /// of a probe cycle, it also shuffles the order and removes the entries for which `expired` is
+    /// true; these are the second return value.
     pub(super) fn next_probe(
         &mut self,
         us: &str,

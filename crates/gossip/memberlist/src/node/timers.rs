@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-/// Action at a deadline. The order of the variants decides between equal deadlines: a round ends
-/// before the next one starts.
+/// What to do when a deadline expires. Timers with equal deadlines fire in the order of these
+/// variants, so that one probe round ends before the next starts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
     /// No direct ack yet: ping once more.

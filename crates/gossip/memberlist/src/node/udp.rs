@@ -56,7 +56,7 @@ pub(super) struct UdpPaths {
 }
 
 impl UdpPaths {
-    /// Removes a member that has answered by UDP, or is dead.
+    /// Stops tracking the UDP path to a member, because it has responded by UDP or is dead.
     pub(super) fn clear(&mut self, name: &str) {
         let removed = self.paths.remove(name);
         self.version += u64::from(removed.is_some_and(|path| path.is_blocked()));
@@ -121,7 +121,8 @@ impl Node {
         if udp.paths.len() >= TRACKED_UDP_PATHS_MAX && !udp.paths.contains_key(&name) {
             return;
         }
-        // If UDP is closed for one member, it is most likely closed for all.
+        // If UDP is already blocked for one member, it is most likely blocked for all. A single
+        // TCP-only round is then enough evidence.
         let others = udp.paths.values().any(UdpReachability::is_blocked);
         let path = udp.paths.entry(name.clone()).or_insert(UdpReachability {
             addr,
@@ -164,8 +165,8 @@ impl Node {
         }
     }
 
-    /// Requests a state exchange if gossip to this address may be lost. Returns whether it is
-    /// certain to be lost.
+    /// Requests a state exchange if UDP to this address may be blocked. Returns `true` if it is
+    /// known to be blocked, so that a gossip datagram would be lost.
     pub(super) fn replace_gossip_by_exchange(&mut self, to: SocketAddr) -> bool {
         let mut paths = self.udp_paths.paths.iter();
         let doubtful = paths.find(|(_, path)| path.addr == to);

@@ -27,7 +27,7 @@ pub trait Application {
     /// and may be considered dead.
     fn initial_state(&self, now: Instant, peer: Option<&Member>, join: bool) -> Bytes;
 
-    /// Returns the reply to the state `theirs`, before that is merged.
+    /// Returns the reply to the peer's state `theirs`. Called before that state is merged.
     fn reply(&self, now: Instant, theirs: &Bytes, join: bool) -> Bytes;
 
     /// Returns the state that opens an exchange with `peer` without tables, where `members` is the
@@ -43,8 +43,8 @@ pub trait Application {
         None
     }
 
-    /// Returns the reply to the state `theirs`, which arrived without a table. `None` sends the
-    /// local table nevertheless.
+    /// Returns the reply to the peer's state `theirs`, which arrived without a member table. Return
+    /// `None` to reply with the local member table anyway.
     fn reply_without_table(&self, now: Instant, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let _ = (now, theirs, members);
         None

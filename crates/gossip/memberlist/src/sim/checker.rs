@@ -27,7 +27,8 @@ use super::stats::Tally;
 use crate::node::{Config, Counters, Event, Node, Profile, Transmit};
 use crate::wire::message::{Message, NodeState};
 
-/// Bytes by which a datagram may exceed its packing budget: a length and a checksum.
+/// Bytes by which a datagram may exceed its packing budget, to allow for one length field and the
+/// checksum header.
 const PACKET_BUDGET_SLACK_BYTES: usize = 7;
 /// Limit on outstanding pings relayed for other members.
 const RELAYED_PINGS_MAX: usize = 1024;
@@ -40,7 +41,7 @@ const GENERAL_TIMERS_MAX: usize = 10;
 /// Limit on reminder timers, which resend a suspect message and may outlast the suspicion.
 const REMINDER_TIMERS_MAX: usize = 4;
 
-/// Shortest suspicion of a silent host, in probe intervals.
+/// Minimum suspicion timeout for an unresponsive host, in probe intervals.
 const UNRESPONSIVE_TIMEOUT_INTERVALS: f64 = 1.9;
 
 /// Input that made a node act.
@@ -70,8 +71,9 @@ pub struct OptionalInvariants {
     pub no_suspicion: bool,
     /// Whether any death is a violation.
     pub no_death: bool,
-    /// Name of the leaving member. In state exchanges the fork sends *left* as *dead*, which is
-    /// merged as a suspicion, and such an exchange may overtake the gossip.
+    /// Name of a member that is leaving, and is therefore exempt from `no_suspicion`. Go Sidecar's
+    /// profile sends *left* as *dead* in state exchanges. If such an exchange overtakes the leave
+    /// message, the receiver suspects the member.
     pub leaver: Option<String>,
     /// Names of the members that must not become alive again.
     pub gone: BTreeSet<String>,
@@ -83,7 +85,8 @@ struct ObservedRow {
     incarnation: u32,
     addr: SocketAddr,
     since: Instant,
-    /// Minimum and maximum number of table rows in the step in which the state began.
+    /// Smaller and larger size of the member table, before and after the step in which the member
+    /// entered this state. The suspicion timeout depends on that size.
     rows: (usize, usize),
 }
 
@@ -100,13 +103,14 @@ struct NodeView {
     /// Address of the host, while it runs.
     running_addr: Option<SocketAddr>,
     transmits: u64,
-    /// Whether any broadcast was queued before this step, and the deadline of the gossip timer.
+    /// Whether any broadcast was queued before this step. `gossip_at` is the gossip timer's
+    /// deadline at that time.
     queued: bool,
     gossip_at: Option<Instant>,
     /// Consecutive gossip ticks with empty queues.
     idle_ticks: u32,
     contacts: BTreeSet<SocketAddr>,
-    /// Time of the last direct ping for a probe of this node, by name.
+    /// When this node last pinged each member directly for one of its own probes, by member name.
     pinged: BTreeMap<String, Duration>,
 }
 
@@ -177,7 +181,8 @@ impl Checker {
         self.running.insert(name.to_owned(), true);
     }
 
-    /// Records that the scenario accuses or announces a name at an incarnation it has never had.
+    /// Records that the scenario has forged a message about `name` with this incarnation, so that
+    /// the checker does not report the incarnation as invented by a node.
     pub fn record_forged(&mut self, name: &str, incarnation: u32) {
         let highest = self.genuine.entry(name.to_owned()).or_default();
         *highest = (*highest).max(incarnation);
@@ -200,7 +205,7 @@ impl Checker {
         None
     }
 
-    /// Time of the last direct ping of a host for its own probes.
+    /// Returns when the host last sent a direct ping for one of its own probes.
     pub fn last_ping(&self, id: HostId) -> Option<Duration> {
         self.views.get(id)?.pinged.values().max().copied()
     }
@@ -287,8 +292,8 @@ impl Checker {
             let detail = format!("{} pings a suspect without the accusation", view.name);
             return self.fail("P4 refutation", now, detail);
         }
-        // Skip this on a network that corrupts datagrams: a corrupted name may share the real
-        // node's address.
+        // Count gossip sent to suspect and dead members. Skip this on a network that corrupts
+        // datagrams, where a row with a corrupted name may have the same address as the real node.
         if step == StepTrigger::Timeout && !probing && !eager && !self.damaged {
             // Count the datagram only if the receiver's state did not change in this step.
             // Otherwise the change may have happened after the gossip round.
@@ -486,7 +491,8 @@ impl Checker {
         if !idle {
             view.idle_ticks = 0;
         } else if step == StepTrigger::Timeout && at > view.gossip_at && view.gossip_at.is_some() {
-            // One such tick is allowed: a broadcast may have been queued and sent within the step.
+            // One gossip tick with empty queues is allowed, because a broadcast may have been both
+            // queued and sent within the step.
             view.idle_ticks += 1;
         }
         let ticks = view.idle_ticks;
@@ -513,8 +519,8 @@ impl Checker {
             !is_live(seen.state) && local.saturating_duration_since(seen.since) > keep
         };
         let silent_deaths = node.counters().silent_deaths > view.counters.silent_deaths;
-        // A timeout may also apply a death that a peer declared and this node only verified. The
-        // peer ran that suspicion, so it is not this node's own verdict.
+        // Find out whether a death in this step came from this node's own suspicion. A timer may
+        // also apply a death that a peer declared, after this node has verified it.
         let reported = |counters: &Counters| counters.deaths_applied - counters.deaths_declared;
         let is_own_verdict =
             step == StepTrigger::Timeout && reported(node.counters()) == reported(&view.counters);
@@ -523,7 +529,8 @@ impl Checker {
         let mut rows = BTreeMap::new();
         let mut problem = None;
         for row in node.rows() {
-            // Within one step a long-dead member may be reaped and added again.
+            // Ignore the previous row if the member was long dead and has changed since: it may
+            // have been reaped and added again within this step.
             let before = old
                 .remove(row.name)
                 .filter(|seen| row.state_change == seen.since || !overdue(seen));
@@ -579,7 +586,7 @@ impl Checker {
         views.any(|view| view.name == name && view.running_addr == Some(addr))
     }
 
-    /// Checks the change of a row about another member.
+    /// Checks that a node's table row for another member has changed in a permitted way.
     fn check_row(
         &self,
         node: &Node,
@@ -621,7 +628,7 @@ impl Checker {
         let newer = new.incarnation > seen.incarnation;
         match (is_live(seen.state), live) {
             (true, _) if moved && self.runs_at(name, seen.addr) => Some(("P19 takeover", change())),
-            // A death known only from a state exchange is at most a suspicion.
+            // A state exchange must not mark a live member as dead. It may only raise a suspicion.
             (true, false) if step == StepTrigger::Exchange && new.state == NodeState::Dead => {
                 Some(("P4 refutation", change()))
             }
@@ -640,7 +647,7 @@ impl Checker {
     }
 }
 
-/// Checks the change of a node's row about itself.
+/// Checks that a node's table row for itself has changed in a permitted way.
 fn check_own_row(
     node: &Node,
     before: Option<&ObservedRow>,
@@ -699,7 +706,7 @@ fn check_death(
     })
 }
 
-/// Returns the shortest and longest suspicion in a table of this many rows.
+/// Returns the minimum and maximum suspicion timeout for a member table with this many rows.
 pub fn suspicion_timeout_range(config: &Config, rows: usize) -> (Duration, Duration) {
     let scale = (1000.0 * (rows.max(1) as f64).log10().max(1.0)) as u32;
     let shortest = config.probe_interval * config.suspicion_mult * scale / 1000;

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-/// First byte of this format. No application state begins with it.
+/// First byte of an encoded `TableComparison`. No application state begins with this byte.
 const TABLE_COMPARISON_MAGIC: u8 = 0xb1;
 
 /// What a message says about the sender's member table, in place of the table itself.
@@ -18,7 +18,7 @@ pub(super) enum TableComparison {
 }
 
 impl TableComparison {
-    /// Encodes this value in front of a state.
+    /// Returns the encoded comparison, followed by the application's `state`.
     pub(super) fn prepend_to(self, state: &[u8]) -> Bytes {
         let mut out = vec![TABLE_COMPARISON_MAGIC];
         match self {
@@ -33,7 +33,7 @@ impl TableComparison {
         out.into()
     }
 
-    /// Decodes the value and the state behind it.
+    /// Splits `bytes` into the leading comparison and the application state that follows it.
     pub(super) fn decode(bytes: &Bytes) -> Option<(Self, Bytes)> {
         match bytes.get(..2)? {
             [TABLE_COMPARISON_MAGIC, b'd'] => {

@@ -144,8 +144,8 @@ impl Links {
         self.links.get(&(from, to)).copied().unwrap_or_default()
     }
 
-    /// Starts a partition: only hosts of the same side reach each other, and the pairs of sides in
-    /// `open` in that direction.
+    /// Starts a partition. `sides` gives each host's side, and hosts reach only their own side. The
+    /// exceptions are the `(from, to)` pairs of sides in `open`.
     pub(super) fn partition(&mut self, sides: Vec<u32>, open: Vec<(u32, u32)>) {
         (self.sides, self.open) = (sides, open);
     }

@@ -57,7 +57,8 @@ const INDIRECT_PING_FIELDS: Fields = &[
     SEQ_NO_FIELD,
     ("Target", Address),
 ];
-/// Optional fields, omitted when empty; older peers skip them.
+/// The optional reply address fields of a ping. They are omitted when empty, and older peers skip
+/// them.
 const SOURCE_FIELDS: Fields = &[
     ("SourceAddr", Address),
     ("SourceNode", Name),
@@ -255,7 +256,7 @@ fn read_uint(rest: &mut &[u8], width: u32) -> Result<u32> {
     Ok(bytes.fold(0, |sum, byte| sum << 8 | u32::from(*byte)))
 }
 
-/// Reads a string in one of the forms of the old specification.
+/// Reads a string in one of the encodings of the old msgpack specification.
 fn read_raw_string<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
     let bytes = match read_uint(rest, 1)? {
         marker @ 0xa0..=0xbf => marker & 0x1f,

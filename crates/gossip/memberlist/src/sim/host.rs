@@ -14,7 +14,7 @@ use crate::node::{Config, Event, Node, SharedRow, StreamRequest, TcpOutcome};
 /// Number of datagrams that a host with a slow processor handles before its timers fire.
 pub(super) const DATAGRAMS_BEFORE_TIMERS: usize = 64;
 
-/// One side of a state exchange in transit.
+/// The request or reply of a state exchange, while in transit.
 #[derive(Debug, Clone)]
 pub(super) enum ExchangeData {
     /// The encoded stream: complete, truncated or empty.
@@ -96,7 +96,8 @@ impl Traffic {
         self.datagram_bytes += length as u64 + 28;
     }
 
-    /// Counts one side of a connection with this payload.
+    /// Counts `length` payload bytes sent on a connection. `opened` tells whether this host opened
+    /// the connection.
     pub(super) fn record_stream(&mut self, length: usize, opened: bool) {
         self.streams += u64::from(opened);
         let segments = (length as u64).div_ceil(1448);
@@ -129,7 +130,8 @@ pub(super) struct Host<A> {
     /// Whether the host is powered off, so that it does not even refuse connections. Reset by the
     /// next start.
     pub(super) powered_off: bool,
-    /// Number of times the host has started. Messages for an earlier generation are dropped.
+    /// Number of times the host has started. Replies to requests from before its last start are
+    /// dropped.
     pub(super) generation: u64,
     pub(super) clock: Clock,
     /// Time of the next scheduled wake-up of this host.

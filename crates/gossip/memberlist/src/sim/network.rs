@@ -203,8 +203,8 @@ impl<A: Application> Network<A> {
         self.reschedule(id);
     }
 
-    /// Stops a host from reading for this long while its timers continue, as on a machine without
-    /// processor time for its network. Messages wait in its inbox.
+    /// Stops a host from reading messages for `time` while its timers keep firing, as on an
+    /// overloaded machine. Messages wait in its inbox.
     pub fn pause_reads(&mut self, id: HostId, time: Duration) {
         let host = &mut self.hosts[id];
         host.reads_paused_until = host.reads_paused_until.max(self.now + time);
@@ -250,8 +250,8 @@ impl<A: Application> Network<A> {
         self.partition_by_sides(sides, Vec::new());
     }
 
-    /// Like [`Network::partition`], with the side of each host. The directions in `open`, from side
-    /// to side, still pass traffic.
+    /// Like [`Network::partition`], but `sides` gives each host's group number. Traffic still
+    /// passes between the `(from, to)` pairs of groups in `open`.
     pub fn partition_by_sides(&mut self, sides: Vec<u32>, open: Vec<(u32, u32)>) {
         self.tally.partitions += 1;
         self.links.partition(sides, open);
@@ -362,7 +362,8 @@ impl<A: Application> Network<A> {
         }
     }
 
-    /// Sets the application of a host, also after restarts.
+    /// Installs the application of a host and schedules its timers. It stays installed when the
+    /// host restarts.
     pub fn set_application(&mut self, id: HostId, application: A) {
         self.hosts[id].application = Some(application);
         self.reschedule(id);
@@ -424,7 +425,7 @@ impl<A: Application> Network<A> {
         self.enqueue(delay, to, Delivery::Datagram { from, bytes });
     }
 
-    /// Records datagrams to an address without a host.
+    /// Starts recording the datagrams that are sent to `addr`, an address that no host has.
     pub fn capture_datagrams_at(&mut self, addr: SocketAddr) {
         self.taps.insert(addr, Vec::new());
     }
@@ -603,7 +604,8 @@ impl<A: Application> Network<A> {
         }
     }
 
-    /// Reads waiting messages, then fires timers, as far as the processor time allows.
+    /// Lets a host handle the messages in its inbox and then its due timers, until it is idle or
+    /// its simulated processor is busy.
     fn run_host(&mut self, id: HostId) {
         loop {
             let now = self.now;

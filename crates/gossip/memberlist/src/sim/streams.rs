@@ -120,7 +120,8 @@ impl<A: Application> Network<A> {
         self.enqueue(delay, peer, request);
     }
 
-    /// Returns a host's side of a state exchange.
+    /// Builds the message that a host sends in a state exchange; `None` if the host does not take
+    /// part.
     fn encode_own_state(
         &mut self,
         id: HostId,
@@ -256,7 +257,8 @@ impl<A: Application> Network<A> {
                 };
                 let reply = self.encode_own_state(id, role, join).unwrap_or_default();
                 request.take_table_comparison();
-                // A rejected merge is invisible to the other side, as on a real connection.
+                // Ignore a failed merge: on a real connection, the peer would not learn of it
+                // either.
                 self.step_node(id, StepTrigger::Exchange, |node, now| {
                     let _ = request.merge(node, now, join);
                 });
@@ -304,7 +306,8 @@ impl<A: Application> Network<A> {
                 }
                 self.step_node(id, StepTrigger::Exchange, |_, _| ());
             }
-            // Datagrams are handled elsewhere, and messages for an earlier generation are dropped.
+            // Datagrams are handled elsewhere. Replies and ping results from before the host's last
+            // restart are dropped.
             Delivery::Datagram { .. } | Delivery::Reply { .. } | Delivery::TcpPing { .. } => {}
         }
     }
@@ -342,7 +345,8 @@ impl<A: Application> Network<A> {
         peer.filter(|_| !refused)
     }
 
-    /// Delay of the handshake and the first bytes. A lost segment costs a retransmission.
+    /// Returns a random delay for the TCP handshake and the first bytes. Each lost segment adds the
+    /// time for a retransmission.
     fn stream_delay(&mut self) -> Duration {
         let faults = self.faults;
         let mut delay = Duration::ZERO;
@@ -370,7 +374,8 @@ enum ExchangeRole<'a> {
 }
 
 impl<A: Application> Host<A> {
-    /// Encodes one side of an exchange, and counts its traffic.
+    /// Encodes this host's message in a state exchange, and adds it to the host's traffic. `opened`
+    /// tells whether this host opened the connection.
     fn encode_table(&mut self, table: PushPull, opened: bool) -> ExchangeData {
         let message = StreamMessage::PushPull(table);
         let bytes = encode_stream(&message, &self.config.cluster_name, self.config.compression);
@@ -393,7 +398,7 @@ impl<A: Application> Host<A> {
     }
 }
 
-/// A decoded side of a state exchange.
+/// A decoded request or reply of a state exchange.
 enum DecodedExchange {
     Message(PushPull),
     Rows(Vec<SharedRow>, Bytes, bool),

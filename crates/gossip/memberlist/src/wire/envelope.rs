@@ -226,8 +226,8 @@ impl Envelope {
         }
     }
 
-    /// Decrypts the envelope of a stream, which has a declared length of `sealed.len()` bytes.
-    /// Returns the key, too.
+    /// Decrypts a stream's envelope, and returns the plaintext with the key that decrypted it.
+    /// `sealed` must have exactly the length declared in the stream's header.
     pub(super) fn open_stream(&self, sealed: &[u8]) -> Result<(Vec<u8>, Key), WireError> {
         let Some(keyring) = &self.keyring else {
             return Err(EncryptionProblem::NotConfigured.into());
@@ -307,7 +307,7 @@ impl Envelope {
     }
 }
 
-/// Length of a stream's envelope, as far as its head is known.
+/// Result of reading an envelope's length from the first bytes of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EnvelopeLength {
     NeedMore,
@@ -368,8 +368,8 @@ fn decrypt_envelope(
     Ok((message, key.clone()))
 }
 
-/// Validates and removes the padding. Go trusts the length in the last byte, but it is checked here
-/// so that a peer with a key cannot cause a crash.
+/// Validates and removes the padding. Go trusts the padding length in the last byte. This function
+/// checks it, so that even a peer with a valid key cannot cause a panic.
 fn strip_padding(message: &mut Vec<u8>) -> Result<(), EncryptionProblem> {
     let padding = usize::from(*message.last().ok_or(EncryptionProblem::Padding)?);
     let kept = message
@@ -395,8 +395,8 @@ fn too_short_error(actual: usize, version: EnvelopeVersion) -> EncryptionProblem
     EncryptionProblem::TooShort { actual, expected }
 }
 
-/// Whether a datagram is certainly encrypted: its first byte could be a ping's type, but no msgpack
-/// map follows.
+/// Whether a datagram is certainly encrypted. The envelope versions 0 and 1 are also the type bytes
+/// of pings, so the two are told apart by the msgpack map that follows in a ping.
 fn is_certainly_encrypted(datagram: &[u8]) -> bool {
     let is_map = |marker| matches!(marker, 0x80..=0x8f | 0xde | 0xdf);
     datagram.len() >= ENVELOPE_OVERHEAD_BYTES

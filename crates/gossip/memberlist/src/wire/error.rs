@@ -12,10 +12,10 @@ use super::limits::{
 /// Maximum number of a peer's characters repeated in an error.
 pub const QUOTE_CHARS_MAX: usize = 64;
 
-/// Reason for dropping bytes of a peer.
+/// Reason why input from a peer was dropped.
 ///
-/// "Message" is the smallest enclosing one: the other parts of a compound are kept. On a stream,
-/// every error ends the stream.
+/// If a variant drops a "message", that means the innermost one: the other parts of a compound are
+/// kept. On a stream, every error ends the stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The outermost layer is unusable. The whole datagram or stream is dropped.
@@ -52,7 +52,7 @@ pub enum WireError {
     CompoundTruncated {
         /// Number of parts dropped.
         lost: usize,
-        /// Bytes the first lost part lacks.
+        /// Number of bytes missing from the truncated part.
         missing: usize,
     },
     /// A compressed message cannot be decompressed, and is dropped with all its content.
@@ -100,7 +100,7 @@ pub enum WireError {
     Stream(StreamProblem),
 }
 
-/// Error in the outermost layer.
+/// Error in a datagram's outermost framing, such as a bad checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FramingProblem {
     /// The datagram has no bytes.
@@ -181,9 +181,9 @@ pub enum EncryptionProblem {
 }
 
 impl WireError {
-    /// Returns the error reply to a peer on a stream, if its envelope could not be read.
-    /// HashiCorp's memberlist replies in exactly these cases and leaves later errors unanswered.
-    /// The text never repeats input of the peer.
+    /// Returns the error text to send to a peer whose stream could not be decrypted or
+    /// decompressed. Returns `None` for other errors, to which HashiCorp's memberlist does not
+    /// reply either. The text never quotes the peer's input.
     pub fn error_reply_text(&self) -> Option<&'static str> {
         match self {
             Self::Encryption(EncryptionProblem::NotConfigured) => {
@@ -284,7 +284,8 @@ pub enum StreamProblem {
 
 /// Formats the bytes of a peer for a log line.
 pub(super) fn quote_for_log(bytes: &[u8]) -> String {
-    // A character has at most four bytes, so the head is always sufficient.
+    // A UTF-8 character has at most four bytes, so this prefix contains all characters to be
+    // quoted.
     let head = &bytes[..bytes.len().min(4 * QUOTE_CHARS_MAX)];
     let text = String::from_utf8_lossy(head);
     let mut quoted = String::from('"');

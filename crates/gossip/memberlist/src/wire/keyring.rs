@@ -35,7 +35,7 @@ pub enum KeyringError {
     /// There are more keys than a keyring holds.
     #[error("more than {KEYS_MAX} gossip keys")]
     TooManyKeys,
-    /// The member was started without keys, and so without reserved space for envelopes.
+    /// The member was started without keys, so its datagrams reserve no space for encryption.
     #[error("gossip is not encrypted here: the member was started without a keyring")]
     NotEncrypted,
 }

@@ -18,9 +18,9 @@ pub const CONTAINER_DEPTH_MAX: usize = 3;
 /// one error that reports the excess, and one truncation error per enclosing compound.
 pub const RESULTS_PER_PACKET_MAX: usize = MESSAGES_PER_PACKET_MAX + 1 + CONTAINER_DEPTH_MAX;
 
-/// Maximum number of parts written into one compound. The format has room for 255, but the fork and
-/// older HashiCorp versions compute the size of the length table in eight bits and misread 128 or
-/// more.
+/// Maximum number of parts written into one compound message. The format allows 255. But Go
+/// Sidecar's fork and older HashiCorp versions compute the size of the length table in eight bits,
+/// and so misread 128 parts or more.
 pub const COMPOUND_PARTS_MAX: usize = 127;
 
 /// Maximum size of one part of a compound message, whose length is a `u16`.

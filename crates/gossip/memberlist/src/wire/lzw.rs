@@ -37,7 +37,7 @@ pub(super) fn decompress(data: &[u8], budget: &mut usize) -> Result<Vec<u8>, Com
     }
 }
 
-/// Compresses `data`. Go chooses other codes in some cases; every decoder accepts both.
+/// Compresses `data`. The output may differ from Go's, but every LZW decoder accepts both.
 pub(super) fn compress(data: &[u8]) -> Vec<u8> {
     let mut compressor = Compressor::default();
     compressor.compress(data);

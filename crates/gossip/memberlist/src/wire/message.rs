@@ -165,7 +165,8 @@ pub struct FailureReport<Name = String> {
     pub incarnation: u32,
     /// Name of the accused node.
     pub node: Name,
-    /// Name of the accuser. In a leave message it is the node itself, or empty from the Go fork.
+    /// Name of the accuser. In a leave message, this is the leaving node's own name; Go Sidecar's
+    /// fork leaves it empty instead.
     pub from: Name,
 }
 
@@ -193,7 +194,7 @@ pub enum Message<Name = String, Octets = Bytes> {
     Suspect(FailureReport<Name>),
     /// Announcement that a node is alive (type 4).
     Alive(Alive<Name, Octets>),
-    /// Type 5: the node is dead, or leaves if it accuses itself.
+    /// Type 5: the node is dead. If the node sends this about itself, it is leaving.
     Dead(FailureReport<Name>),
     /// Type 8: opaque bytes for the application.
     User(Octets),

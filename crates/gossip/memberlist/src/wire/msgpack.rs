@@ -55,8 +55,8 @@ pub(super) fn read_structure<'a>(
         Err(_) => Err(MsgpackProblem::Truncated),
     }?;
     let mut values = rmp_serde::Deserializer::from_read_ref(input);
-    // Add 1, because `rmp-serde` rejects the depth that it is given. It also counts an extension as
-    // a level.
+    // Add 1, because the depth limit of `rmp-serde` is exclusive. Note that it also counts a
+    // msgpack extension as a level.
     values.set_max_depth(MSGPACK_DEPTH_MAX + 1);
     for _ in 0..fields {
         match values
@@ -141,9 +141,9 @@ impl<'a> Visitor<'a> for ValueVisitor {
 /// Result of scanning a structure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ScanProgress {
-    /// The structure ends before this position.
+    /// The structure is complete, and ends at this offset (exclusive).
     End(usize),
-    /// The input must reach this position at least.
+    /// Scanning can continue once the input has at least this many bytes.
     Needs(usize),
 }
 
@@ -157,7 +157,8 @@ pub(super) struct MsgpackScanner {
 }
 
 impl MsgpackScanner {
-    /// Scans a structure that starts at `at`; the depth limit applies to its fields.
+    /// Creates a scanner for the structure that starts at offset `at`. The nesting limit applies to
+    /// the values of its fields.
     pub(super) fn for_structure_at(at: usize) -> Self {
         let open = Vec::new();
         Self { at, open }
@@ -201,7 +202,7 @@ impl MsgpackScanner {
     }
 }
 
-/// Unit of the size of a value.
+/// What the declared size of a msgpack value counts.
 enum SizeUnit {
     Bytes,
     Values,

@@ -70,7 +70,7 @@ pub fn read_packet(
 fn strip_checksum(datagram: &[u8]) -> Result<&[u8], WireError> {
     match datagram {
         [] => Err(FramingProblem::Empty.into()),
-        // The expected label, if any, was removed with the envelope.
+        // The envelope layer has already removed the first label, so this must be a second one.
         [type_id::LABEL, ..] => Err(LabelProblem::Second.into()),
         [type_id::CRC, a, b, c, d, message @ ..] => {
             let declared = u32::from_be_bytes([*a, *b, *c, *d]);
@@ -259,7 +259,7 @@ const INCOMPRESSIBLE_BYTES_MAX: usize = 22;
 /// keep the datagram small, see [`size_bytes`](Self::size_bytes).
 #[derive(Debug, Clone, Default)]
 pub struct PacketBuilder {
-    /// Length table of the compound, two bytes a part.
+    /// The compound message's length table, with two bytes per part.
     lengths: Vec<u8>,
     /// The encoded parts, concatenated.
     parts: Vec<u8>,
@@ -309,9 +309,9 @@ impl PacketBuilder {
         self.lengths.is_empty()
     }
 
-    /// Returns the current size of the datagram in bytes, without compression and checksum: 0
-    /// without a message, the size of the message for one, otherwise that of all messages, plus 2
-    /// and 2 more for each part.
+    /// Returns the current size of the datagram in bytes, without compression and checksum. For
+    /// several messages, this includes the compound's 2-byte header and a 2-byte length per
+    /// message.
     pub fn size_bytes(&self) -> usize {
         match self.len() {
             0 | 1 => self.parts.len(),

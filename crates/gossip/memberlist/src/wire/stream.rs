@@ -78,7 +78,8 @@ impl StreamDecoder {
         Self::with_envelope(filter, Envelope::default(), StreamSide::Dialling)
     }
 
-    /// Creates a decoder for a stream that `side` writes.
+    /// Creates a decoder that removes the label and encryption of `envelope`. `side` is the end of
+    /// the connection that wrote the bytes.
     pub fn with_envelope(filter: ClusterFilter, envelope: Envelope, side: StreamSide) -> Self {
         Self {
             filter,
@@ -98,8 +99,8 @@ impl StreamDecoder {
     ///
     /// # Errors
     ///
-    /// The stream must be closed; its content is lost. Never returned for bytes that could still
-    /// become a message.
+    /// If the bytes cannot be part of a valid message; incomplete input is never an error. The
+    /// caller must then close the stream, and its content is lost.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<StreamProgress, WireError> {
         if matches!(self.stage, DecodeStage::Ended) {
             return Err(WireError::Stream(StreamProblem::Ended));
@@ -235,7 +236,8 @@ impl StreamDecoder {
         }
     }
 
-    /// Removes the label from the buffer, or returns the number of bytes needed for that.
+    /// Checks the label and removes it from the buffer. If the label is incomplete, returns the
+    /// buffer length that is needed to continue.
     fn strip_label(&mut self) -> Result<Option<usize>, LabelProblem> {
         let end = match self.buffer[..] {
             [type_id::LABEL] => return Ok(Some(2)),

@@ -18,11 +18,11 @@ const LINEAR_BUCKETS: u64 = 1_000;
 /// Upper edge of the finite buckets, in nanoseconds: a day. Longer delays share the last bucket.
 const BUCKET_EDGE_MAX_NS: u64 = 24 * 3600 * 1_000_000_000;
 
-/// Thins out the curve: a new point replaces the previous one unless its time is at least this
-/// factor above the point before that.
+/// Minimum ratio between the times of two curve points, which keeps the curve short. A new point
+/// that is closer than this to the second-to-last point replaces the last one.
 const CURVE_POINT_TIME_RATIO: f64 = 1.02;
-/// Shares, in thousandths, that always have a point on the curve, at the first time they are
-/// reached.
+/// Shares of hosts, in thousandths, for which the curve always has a point, at the time when that
+/// share is first reached.
 const CURVE_SHARES_PER_MILLE: [u64; 3] = [500, 990, 999];
 
 /// Upper edge of each bucket, in nanoseconds.
@@ -134,8 +134,8 @@ impl DelayHistogram {
         self.max_ns = self.max_ns.max(delay_ns);
     }
 
-    /// Returns an upper bound for the delay with this rank, from 1: the edge of its bucket, but at
-    /// most the longest delay, which is known exactly. `None` if there are fewer delays.
+    /// Returns an upper bound for the `rank`-th shortest delay, counting from 1: the upper edge of
+    /// its bucket, capped at the exact maximum delay. `None` if fewer delays were recorded.
     fn delay_at_rank_ns(&self, rank: u64) -> Option<u64> {
         let mut seen = 0;
         let bucket = self.buckets.iter().position(|count| {
@@ -145,7 +145,8 @@ impl DelayHistogram {
         Some(self.max_ns.min(BUCKET_EDGES_NS[bucket]))
     }
 
-    /// Returns the share of `pairs` that have arrived, by delay.
+    /// Returns the cumulative curve of arrivals by delay, as a share of `pairs`, the total number
+    /// of (change, host) pairs.
     fn curve(&self, pairs: u64) -> Vec<CurvePoint> {
         let point = |ns, arrived: u64| CurvePoint {
             ms: ns_to_ms(ns),

@@ -140,8 +140,8 @@ pub(in crate::driver) async fn accept(
     }
 }
 
-/// Peeks at a connection's first byte; returns 0 if none arrives in time. Without the permit
-/// `turn`, it waits only briefly.
+/// Peeks at a connection's first byte; returns 0 if none arrives in time. Waits for
+/// `FIRST_BYTE_TIMEOUT` if the caller has obtained a permit, and only briefly otherwise.
 async fn peek_first_byte(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> u8 {
     let patience = turn.as_ref().map_or(ACCEPT_BACKOFF, |_| FIRST_BYTE_TIMEOUT);
     let mut first = [0];

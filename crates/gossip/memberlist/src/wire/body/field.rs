@@ -64,7 +64,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Accepts an integer of any width that fits into `T`.
+    /// Reads the field as an integer. Any encoded width is accepted if the value fits into `T`.
     pub(super) fn integer<T: TryFrom<u64> + TryFrom<i64> + Default>(self) -> Result<T> {
         let integer = match self.value {
             None | Some(Value::Nil) => Some(T::default()),
@@ -75,7 +75,7 @@ impl<'a> Field<'a> {
         integer.ok_or_else(|| self.wrong_type_error(std::any::type_name::<T>()))
     }
 
-    /// Accepts a declared count or length between 0 and `max`.
+    /// Reads the field as a count or length, which must be between 0 and `max`.
     pub(super) fn as_length(self, max: usize) -> Result<usize> {
         check_length(self.key, self.integer()?, max)
     }
@@ -111,7 +111,7 @@ impl<'a> Field<'a> {
         RawIp::from_bytes(bytes).ok_or_else(|| self.invalid_size_error(bytes, "4 or 16 bytes"))
     }
 
-    /// Accepts an address that a node can have.
+    /// Reads the field as an IP address. Rejects unspecified, multicast and broadcast addresses.
     pub(super) fn unicast_ip(self) -> Result<RawIp> {
         let addr = self.ip()?;
         let ip = addr.ip();
@@ -140,7 +140,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Accepts a cluster name, or its absence, that passes `filter`.
+    /// Checks that `filter` accepts the cluster name in this field, which may be absent.
     pub(super) fn check_cluster(self, filter: &ClusterFilter) -> Result<()> {
         let name = self.value.and(Some(self.bytes()?));
         if filter.accepts(name) {

@@ -69,7 +69,7 @@ pub(in crate::wire) fn decode_nack(input: &[u8]) -> Result<Nack> {
     seq_no.integer().map(|seq_no| Nack { seq_no })
 }
 
-/// Decodes suspect or dead, as named by `structure`.
+/// Decodes a suspect or dead message. `structure` names the message type in errors.
 pub(in crate::wire) fn decode_failure_report<'a>(
     structure: &'static str,
     input: &'a [u8],
@@ -173,7 +173,7 @@ pub(in crate::wire) fn decode_error(input: &[u8]) -> Result<String> {
     Ok(reason.replace(char::is_control, " "))
 }
 
-/// Returns the compressed bytes.
+/// Decodes the wrapper of a compressed message, and returns its payload, still compressed.
 pub(in crate::wire) fn decode_compress(input: &[u8]) -> Result<&[u8]> {
     let [algorithm, data] = read_fields("compress", input, ["Algo", "Buf"])?;
     match algorithm.integer()? {

@@ -1,5 +1,5 @@
-//! Encoders of the structures, as the fork writes them: fields ascending by name, with the
-//! cluster's name wherever the fork has that field.
+//! Encoders for the msgpack structures. They match Go Sidecar's memberlist fork: fields are sorted
+//! by name, and the cluster name is included wherever the fork has that field.
 
 use super::{
     super::{
