@@ -142,14 +142,14 @@ pub enum StaticAction {
     },
 }
 
-/// Returns the exit code for an invalid command line. The agent and its old subcommands exit with
-/// 1, as Go Sidecar does; the operator's commands with [`Exit::Usage`].
+/// Returns the exit code for an invalid command line: [`Exit::Usage`] for client and deploy
+/// commands, and otherwise 1, as in Go Sidecar.
 pub fn usage_exit_code(mut words: impl Iterator<Item = OsString>) -> Exit {
     let is_client = |word: &str| {
         commands::ClientCommand::has_subcommand(word)
             || commands::DeployCommand::has_subcommand(word)
     };
-    // Flags of the agent may precede a subcommand.
+    // Search all arguments, since the agent's flags may precede the subcommand.
     if words.any(|word| is_client(&word.to_string_lossy())) {
         Exit::Usage
     } else {
@@ -162,7 +162,8 @@ pub fn usage_exit_code(mut words: impl Iterator<Item = OsString>) -> Exit {
 /// arguments without the binary's name.
 pub fn misplaced_setting_error(words: impl Iterator<Item = OsString>) -> Option<String> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
-    // Completion passes on whatever the user has typed, and `join` takes a line.
+    // These two commands may legitimately get such an argument: `complete` receives whatever the
+    // user has typed, and `join` takes a `NAME=value` line or a token for joining a cluster.
     if ["complete", "join"].contains(&&**words.first()?) {
         return None;
     }
@@ -249,8 +250,8 @@ fn unknown_command_hint(unknown: &str, path: &str, command: &clap::Command) -> S
     }
 }
 
-/// Returns the command of a command line, and its name with those of its parents, such as
-/// `sidecar static check`.
+/// Finds the subcommand that the arguments select. Returns its full path, such as `sidecar static
+/// check`, and its definition.
 fn find_subcommand_path(words: impl Iterator<Item = OsString>) -> (String, clap::Command) {
     let mut command = Cli::command();
     let mut path = command.get_name().to_owned();

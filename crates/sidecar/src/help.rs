@@ -21,7 +21,7 @@ const OTHER_COMMANDS: &str = "home join-token services-file completions config k
 const OTHER_COMMANDS_PER_LINE: usize = 6;
 const NAME_COLUMN_WIDTH: usize = 10;
 
-/// Replaces the plain list of commands in the help of the program.
+/// Replaces clap's flat list of commands in the help with the grouped one.
 pub(crate) fn with_grouped_help(program: Command) -> Command {
     let (heading, literal) = (
         program.get_styles().get_header(),
@@ -71,7 +71,7 @@ pub(crate) fn with_grouped_help(program: Command) -> Command {
     program.help_template(text)
 }
 
-/// The visible commands that only other builds have.
+/// Returns the commands that the help would list but this build does not include.
 pub(crate) fn missing_commands(program: &Command) -> Vec<&'static str> {
     listed_commands()
         .filter(|name| program.find_subcommand(name).is_none())

@@ -1,6 +1,7 @@
 //! The command line of the `sidecar` program, with its help and manual page.
 //!
-//! Read the crate `agent` first: it assembles the others in the order of the data flow.
+//! To learn the code base, start with the crate `agent`: it wires up the other crates in the order
+//! in which data flows through them.
 
 pub mod command_line;
 mod help;

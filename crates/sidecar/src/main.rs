@@ -1,5 +1,5 @@
-//! The `sidecar` binary. `packaging/build` optimises this file for speed, so code belongs in the
-//! library, where it stays small.
+//! The `sidecar` binary. Keep code out of this file: `packaging/build` optimises it for speed,
+//! whereas the same code compiles to a smaller size in the library.
 
 fn main() -> std::process::ExitCode {
     sidecar::run::main()

@@ -33,7 +33,8 @@ const FILE_DESCRIPTIONS: [(&str, &str); 4] = [
 pub fn render(mut program: Command) -> String {
     program.build();
     let version = program.get_version().unwrap_or_default();
-    // Without hyphenation and justification, names of variables can be searched for and copied.
+    // Turn off hyphenation and justification, so that variable names can be searched for and
+    // copied.
     let mut page = RoffPage(format!(
         ".TH SIDECAR 1 \"\" \"sidecar {version}\"\n.nh\n.ad l\n"
     ));
@@ -93,7 +94,8 @@ impl RoffPage {
         self.add_text(title);
     }
 
-    /// Adds text in which no character has a meaning for roff. An empty line begins a paragraph.
+    /// Adds plain text, escaping the characters that are special in roff. An empty line begins a
+    /// paragraph.
     fn add_text(&mut self, text: &str) {
         for line in text.lines().map(str::trim) {
             self.0 += if line.is_empty() { ".sp" } else { r"\&" };

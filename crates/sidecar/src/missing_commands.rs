@@ -1,4 +1,4 @@
-//! The commands that some builds lack, and where users get them.
+//! Error messages for commands that this build does not include, telling users where to get them.
 
 use std::env::consts::OS;
 

@@ -2,9 +2,10 @@
 
 use crate::Instance;
 
-/// Minimum length of an ID prefix.
+/// Minimum number of characters that a user must type to select an instance by a prefix of its ID.
 pub const ID_PREFIX_CHARS_MIN: usize = 4;
-/// Length of a container ID in a catalog record, and as `docker run` prints it.
+/// Lengths of a container ID: the short form in catalog records, and the full form that `docker
+/// run` prints.
 pub const SHORT_ID_CHARS: usize = 12;
 pub const FULL_ID_CHARS: usize = 64;
 

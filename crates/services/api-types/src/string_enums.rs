@@ -66,8 +66,8 @@ macro_rules! words {
             }
         }
 
-        /// The schema is any string, since some fields copy a value from a catalog record. The
-        /// other fields list their values themselves.
+        /// The JSON schema allows any string, because some API fields copy an arbitrary value from
+        /// a catalog record. Fields with a fixed set of values list them individually.
         impl JsonSchema for $name {
             fn inline_schema() -> bool {
                 true
@@ -139,7 +139,7 @@ words! {
         Udp = "udp",
     }
 
-    /// How a private port can be reached.
+    /// How a container's private (unpublished) port can be reached.
     PrivateAccess {
         Tunnel = "tunnel",
         Local = "local",
@@ -195,7 +195,7 @@ words! {
         Ended = "ended",
     }
 
-    /// Outcome of a wait.
+    /// Outcome of waiting for instances to reach a state on all hosts.
     WaitOutcome {
         Confirmed = "confirmed",
         Unconfirmed = "unconfirmed",
@@ -204,7 +204,7 @@ words! {
         Missing = "missing",
     }
 
-    /// State of an invitation for hosts.
+    /// State of an invitation that lets new hosts join the cluster.
     InvitationState {
         Open = "open",
         Used = "used",
@@ -212,7 +212,7 @@ words! {
         Cancelled = "cancelled",
     }
 
-    /// State of a guest's permission.
+    /// Whether a guest may still access the cluster.
     GuestState {
         Valid = "valid",
         Expired = "expired",

@@ -60,7 +60,8 @@ pub(crate) fn apply_settings<'a>(
     mistakes
 }
 
-/// Applies one setting. On error, returns the valid values and the one that was probably meant.
+/// Applies one load-balancing setting. If `value` is invalid, the error holds a list of the valid
+/// values, and the value that the user probably meant.
 fn apply_setting(
     traits: &mut Tags,
     name: &str,

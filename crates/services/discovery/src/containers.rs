@@ -46,7 +46,8 @@ pub(crate) struct RunningCaller {
     /// The container's service name.
     pub(crate) name: String,
     pub(crate) caller_keys: BTreeSet<CallerKey>,
-    /// The earliest time at which the container can have acquired any new entry of `origins`.
+    /// The start time for new leases: the container cannot have acquired any of its new
+    /// `caller_keys` earlier.
     pub(crate) since: SystemTime,
 }
 
@@ -56,7 +57,8 @@ impl CallerIndex {
         let leases = self.leases.get(&CallerKey::Address(ip))?.iter();
         let covering = leases
             .filter(|lease| lease.since <= time && lease.until.is_none_or(|until| time <= until));
-        // A lease's end time is exact, but its start time may be too early.
+        // If several leases cover the time, pick the one that ends first. A lease's end time is
+        // exact, whereas its start time may be too early.
         let earliest = covering.min_by_key(|lease| (lease.until.is_none(), lease.until));
         earliest.map(|lease| lease.name.as_str())
     }

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 const CONTAINERS_STATE_FILE: StateFile = StateFile {
     name: "containers.json",
     version: 1,
-    // About two hundred bytes for each container.
+    // The file takes about 200 bytes per container.
     bytes_max: 16 << 20,
     kind: RetentionPolicy::Plain,
     loss_effect: "unpublished ports are refused until Docker responds",

@@ -34,7 +34,7 @@ impl Diagnostic {
         self
     }
 
-    /// Adds setting a label to the suggested fix.
+    /// Extends the suggested fix with an edit that sets `label` to `value`.
     #[must_use]
     pub fn set_label(self, label: &str, value: impl ToString) -> Self {
         self.with_edit(ContainerEdit::Label(
@@ -43,7 +43,7 @@ impl Diagnostic {
         ))
     }
 
-    /// Adds removing a label to the suggested fix.
+    /// Extends the suggested fix with an edit that removes `label`.
     #[must_use]
     pub fn remove_label(self, label: &str) -> Self {
         self.with_edit(ContainerEdit::Label(label.to_owned(), None))

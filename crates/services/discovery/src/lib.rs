@@ -79,14 +79,14 @@ impl SourceName {
     }
 }
 
-/// An instance as its source describes it.
+/// A service instance as a discovery source reports it, before any health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Instance {
     /// Identity, ports and proxy mode. The status is [`catalog::Status::Unknown`] and `updated` is
     /// [`Timestamp::EPOCH`]; the health checker and the catalog writer fill them in.
     pub service: Service,
-    /// The ports as written in the static file, if `service` has their DNS names resolved to
-    /// addresses.
+    /// The ports as written in the static file, with DNS names. Only set if those names were
+    /// resolved to addresses in `service`.
     pub written_ports: Option<Vec<Port>>,
     /// The health check, as the user configured it.
     pub check: CheckSpec,
@@ -96,8 +96,8 @@ pub struct Instance {
     pub listener: Option<String>,
     /// Public TCP ports of a container, in order of the container port; empty for other instances.
     pub bindings: Vec<PublishedTcpPort>,
-    /// TCP ports inside a container, published or only exposed; empty for other instances, and for
-    /// a worker that uses none.
+    /// The TCP ports inside the container, whether published or only exposed. Empty if the instance
+    /// is not a container, or is a worker that listens on none of them.
     pub container_ports: BTreeSet<u16>,
     /// The listening TCP sockets of a project's container, if the agent can see them.
     pub sockets: Vec<SocketAddr>,
@@ -112,18 +112,18 @@ pub struct Instance {
     /// The container's crash, until it starts again. A crashed instance is only shown if its
     /// service has no other instance.
     pub crash: Option<Crash>,
-    /// Compose project of a container.
+    /// The Compose project name, if the instance is a container that has one.
     pub project: Option<String>,
     /// Compose project and service of a container, such as `shop/db`.
     pub compose_service: Option<String>,
-    /// Name of a container.
+    /// The container's name, if the instance is a container.
     pub container_name: Option<String>,
     /// Troubleshooting hints to include in health check problems.
     pub guidance: TroubleshootingHints,
 }
 
 impl Instance {
-    /// A running instance with only a record and a check.
+    /// Creates a running instance from a service record and a check. All other fields are empty.
     pub fn new(service: Service, check: CheckSpec) -> Self {
         Self {
             service,
@@ -145,9 +145,10 @@ impl Instance {
         }
     }
 
-    /// Returns the names by which a replacement of this instance is recognised: the container name
-    /// and the Compose service (only the latter contains a slash). For a static service with DNS
-    /// names, returns its ports as `NAME:PORT`.
+    /// Returns the names that stay the same when this instance is replaced, and so identify its
+    /// replacement. For a container, these are its name and its Compose `PROJECT/SERVICE`; only the
+    /// latter contains a slash. For a static service with DNS names, they are its ports as
+    /// `NAME:PORT`.
     pub fn container_names(&self) -> Vec<String> {
         let names = self.container_name.iter().chain(&self.compose_service);
         let ports = self.written_ports.iter().flatten();
@@ -155,8 +156,8 @@ impl Instance {
         names.cloned().chain(targets).collect()
     }
 
-    /// This instance with its DNS names in place of their addresses; `None` if no name was
-    /// resolved.
+    /// Returns a copy of this instance whose ports have their DNS names instead of the resolved
+    /// addresses; `None` if no name was resolved.
     pub fn with_unresolved_names(&self) -> Option<Self> {
         self.written_ports.is_some().then(|| {
             let mut written = self.clone();
@@ -275,7 +276,8 @@ impl fmt::Debug for CheckHeaders {
 /// Webhooks of this host's instances: URL by name.
 pub type WebhookUrls = BTreeMap<String, String>;
 
-/// The URL of an instance's webhook; the path is that of Go Sidecar.
+/// Returns the URL of an instance's webhook for cluster changes. It has the same path as in Go
+/// Sidecar.
 pub fn listener_url(ip: &str, port: u16) -> String {
     let host = if ip.contains(':') {
         format!("[{ip}]")
@@ -332,8 +334,8 @@ pub enum SourceEvent {
     },
 }
 
-/// Channel for the events of sources; bounded, so that sources wait when the health checks are
-/// behind.
+/// The channel on which discovery sources send their events. It is bounded, so that sources wait
+/// when the health checker falls behind.
 pub type SourceSender = tokio::sync::mpsc::Sender<(SourceName, SourceEvent)>;
 
 /// Settings of all discovery sources.

@@ -46,7 +46,8 @@ use sys::{
 
 /// Maximum size of the file, in bytes.
 const FILE_BYTES_MAX: u64 = 16 << 20;
-/// Maximum time for which a new DNS name delays the other services of the file.
+/// How long to wait for the first lookup of a new DNS name before announcing the file's services
+/// without it.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The key under which diagnostics about failed DNS lookups are reported.
 const DNS_DIAGNOSTICS_KEY: &str = "DNS names";
@@ -105,8 +106,8 @@ pub enum StaticError {
         /// secret.
         problem: String,
     },
-    /// The file has too many ports for other hosts. The port limit applies per host name, so one
-    /// file could otherwise multiply it.
+    /// The file lists too many ports on behalf of other hosts. The catalog's port limit applies per
+    /// host name, so a file could otherwise exceed it by using many host names.
     #[error(
         "static file {path:?} has {ports} ports of other hosts, expected at most {HOST_PORTS_MAX}"
     )]
@@ -182,7 +183,7 @@ pub fn parse(
     })?;
     let mut content = StaticServices::default();
     let Some(List(targets)) = targets else {
-        // Go encodes an empty list as `null`.
+        // Accept `null` with a warning, because Go encodes an empty list that way.
         let path = &config.path;
         content.remarks.push(format!(
             "static file {path:?} is null instead of a list, so it has no services"
@@ -247,7 +248,7 @@ fn target_to_instance(target: StaticTarget, config: &StaticConfig, now: Timestam
         let text = text.trim_matches(is_invisible);
         (!text.is_empty()).then(|| text.to_owned())
     };
-    // The service runs on this host, regardless of the host in its record.
+    // The webhook is always at this host's address, even if the record names another host.
     let port = Some(target.listen_port.0).filter(|port| *port != 0);
     let listener = port.map(|port| listener_url(&config.advertise_ip.to_string(), port));
     let check = CheckSpec {
@@ -361,7 +362,8 @@ impl StaticFileWatcher {
                 return;
             };
             if is_reload {
-                // After a reload the error is logged again, for the operator.
+                // Reset the reporter, so that an operator who requested a reload sees an unchanged
+                // error logged again.
                 self.reporter.outage = Reporter::default();
             }
             match read(&self.config).await {

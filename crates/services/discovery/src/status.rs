@@ -21,8 +21,8 @@ use crate::{CallerIndex, Instance, SourceName};
 /// subjects with diagnostics. Further diagnostics of a subject are only counted.
 const DIAGNOSTICS_MAX: usize = 32;
 const DIAGNOSED_SUBJECTS_MAX: usize = 10_000;
-/// Maximum number of subjects per source whose problems are logged and registered, so that other
-/// components' problems still fit.
+/// Maximum number of containers, pods or files per source whose problems are logged and registered.
+/// The limit leaves room for the problems of other components.
 const REGISTERED_SUBJECTS_MAX: usize = 256;
 /// Maximum number of remembered names of former containers. The catalog keeps the same number of
 /// tombstones per host.
@@ -100,7 +100,7 @@ impl DiscoveryStatus {
         self.names.get(name).or_else(|| Some(&former?.1))
     }
 
-    /// Returns the number of a source's subjects that have diagnostics.
+    /// Returns how many of a source's containers, pods or files have diagnostics.
     pub fn subjects_with_diagnostics(&self, name: SourceName) -> usize {
         let subjects = self.remarks.keys();
         subjects.filter(|(source, _)| *source == name).count()
@@ -130,7 +130,7 @@ pub(crate) struct StatusReporter {
 }
 
 impl StatusReporter {
-    /// A reporter for a source that is listing its instances.
+    /// Creates the reporter for a source, which starts in the state `listing`.
     pub(crate) fn new(name: SourceName, sources_tx: watch::Sender<DiscoveryStatus>) -> Self {
         sources_tx.send_modify(|sources| drop(sources.sources.remove(&name)));
         let (outage, subjects) = Default::default();
@@ -162,7 +162,7 @@ impl StatusReporter {
                 }
             }
             sources.former_names.truncate(FORMER_CONTAINER_NAMES_MAX);
-            // Do not wake the receivers: none of them waits for a name.
+            // Do not wake the receivers: none of them reacts to a change of container names.
             false
         });
     }
@@ -227,8 +227,8 @@ impl StatusReporter {
         self.outage.set([problem]);
     }
 
-    /// Reports that an unreachable source's instances have expired. `variable` names the setting
-    /// with the hold time.
+    /// Reports that an unreachable source's instances were withdrawn. `variable` is the environment
+    /// variable that sets how long they are kept.
     pub(crate) fn mark_expired(&self, instances: usize, variable: &str) {
         tracing::warn!(
             source = self.name.as_str(),
@@ -238,8 +238,8 @@ impl StatusReporter {
         self.update(|status| (status.instances, status.held_until) = (0, None));
     }
 
-    /// Replaces a subject's diagnostics. `state` is an informational notice that is not registered
-    /// as a problem.
+    /// Replaces the diagnostics of one container, pod or file. `state` is an informational notice
+    /// that is not registered as a problem.
     pub(crate) fn set_diagnostics(
         &mut self,
         key: &str,

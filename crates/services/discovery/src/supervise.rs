@@ -18,10 +18,11 @@ use net::resolver::Resolver;
 
 /// Ping timeout, after which the Docker daemon counts as absent.
 const DOCKER_PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Ping timeout for a local socket. Without a daemon, it refuses the connection within this time.
+/// Ping timeout for a local Docker socket. If there is no daemon, the connection is refused within
+/// this time.
 const LOCAL_DOCKER_PING_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long after startup the containers' stored ports stay reserved while the Docker daemon is
-/// absent.
+/// How long after startup the published ports that the previous agent stored stay reserved, if no
+/// Docker daemon appears.
 const DOCKER_STARTUP_GRACE: Duration = Duration::from_secs(300);
 /// Interval at which absent sources are looked for again.
 const DETECTION_INTERVAL: Duration = Duration::from_secs(2);
@@ -175,7 +176,8 @@ impl Supervisor {
             tokio::pin!(running);
             tokio::select! {
                 () = &mut running => return,
-                // The new address takes effect with the complete listing that a source sends first.
+                // Restart the source when this host's address changes. A restarted source first
+                // sends a complete listing, which then has the new address.
                 Ok(()) = advertise_rx.changed(), if source != SourceName::Kubernetes => {
                     stop.cancel();
                     running.await;

@@ -31,7 +31,8 @@ pub(super) struct EvaluatedTemplate {
     pub(super) missing: Vec<TemplatePortCall>,
 }
 
-/// A call of `tcp` or `udp` in a template. Displayed as it is written there.
+/// A call of the function `tcp` or `udp` in a health check template. `Display` formats it in
+/// template syntax.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TemplatePortCall {
     pub(super) protocol: Protocol,

@@ -27,7 +27,8 @@ use net::{
 };
 use sys::{subprocess::shell_words, text::suggest::Vocabulary};
 
-/// Labels of a check's kind and arguments, and the prefix of those with header fields.
+/// The labels that set a health check's kind and arguments, and the prefix of the labels that add
+/// HTTP headers.
 const KIND_LABEL: &str = "HealthCheck";
 const ARGS_LABEL: &str = "HealthCheckArgs";
 const HEADER_LABEL_PREFIX: &str = "HealthCheckHeader_";
@@ -52,7 +53,8 @@ pub(super) struct CheckPlan {
     pub(super) possible_cause: Option<Diagnostic>,
     /// Set while a default HTTP check has yet to find out whether the port speaks HTTP.
     pub(super) trial: Option<HttpTrial>,
-    /// Whether the check is postponed until the instance's route behind NAT is known.
+    /// Whether the check is postponed until it is known how this host, which is behind NAT, reaches
+    /// the instance.
     pub(super) is_deferred: bool,
     /// The container's listening sockets ([`Instance::sockets`]). They are part of the plan so that
     /// a change of the sockets restarts the check, which then runs at once.
@@ -122,7 +124,7 @@ pub(super) enum CheckKind {
     Grpc,
     Docker,
     Kubernetes,
-    /// Not a user-selectable check: the container has crashed.
+    /// A placeholder kind for a container that has crashed. Users cannot select it.
     Container,
 }
 
@@ -176,21 +178,23 @@ pub(super) enum Check {
     },
     /// Always healthy, without a check.
     AlwaysSuccessful,
-    /// Healthy while this address accepts connections, and the container behind it as well.
+    /// Healthy while `address` accepts connections. For a published port, the container behind it
+    /// must accept them too.
     Tcp {
         /// The address to connect to.
         address: Address,
         /// The container endpoints to which Docker forwards the connection. `None` if `address` is
         /// not a published port; empty if Docker lists no address for the container.
         container: Option<Vec<SocketAddr>>,
-        /// Whether a full connection to `address` may be opened to confirm that the container
-        /// refuses. A server that starts listening at that moment would see this connection.
+        /// Whether the check may open a full connection to `address` to confirm that the container
+        /// refuses connections. Unlike the usual half-open probe, that connection is visible to a
+        /// server that has just started listening.
         may_confirm: bool,
     },
     /// Healthy while any of these addresses accepts connections. Images may expose ports that their
     /// processes never open.
     AnyTcp {
-        /// The address whose failure is reported.
+        /// The first address to try. If all addresses fail, its error is reported.
         first: Address,
         others: Vec<Address>,
     },
@@ -348,8 +352,8 @@ impl CheckDefaults {
     }
 }
 
-/// Returns the diagnostics for an instance's check on a host with these addresses. Only their
-/// suggested edits are reliable: the texts use placeholder defaults, not the agent's.
+/// Returns the diagnostics for an instance's check on a host with these addresses. Use only their
+/// suggested edits: their texts quote placeholder values instead of the agent's real defaults.
 pub fn check_diagnostics(
     instance: &Instance,
     advertise_ip: IpAddr,
@@ -363,8 +367,8 @@ pub fn check_diagnostics(
 
 /// Makes the check plan of an instance.
 pub(super) fn build_plan(instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
-    // The `Host` header and TLS need the DNS name of a static service. The dialer maps it to the
-    // announced address.
+    // Build the check from a static service's DNS name rather than its address, because the `Host`
+    // header and TLS need the name. The dialer maps the name to the announced address.
     let written = instance.with_unresolved_names();
     let instance = written.as_ref().unwrap_or(instance);
     let mut plan = CheckPlan {
@@ -503,7 +507,7 @@ impl CheckPlan {
             self.check_remaining_ports(instance, defaults);
         }
         let (notice, spec) = (self.default_notice(), &instance.check);
-        // Few servers have the default check's path, so suggest a TCP check instead.
+        // Few servers respond on the default check's URL path, so suggest a TCP check instead.
         let is_routed = port::default_port(instance).is_some_and(|port| port.service_port != 0);
         let is_open = is_routed
             && self.kind == CheckKind::HttpGet
@@ -516,9 +520,9 @@ impl CheckPlan {
         });
     }
 
-    /// Sets a TCP check for an instance whose unreachable ports were dropped from its record, so
-    /// that it is not mistaken for a worker without ports. It only stays unchecked if it still
-    /// serves over UDP.
+    /// Sets a TCP check for an instance whose unreachable ports were dropped from its record.
+    /// Otherwise the instance would be mistaken for a worker without ports, and count as healthy.
+    /// The check is left unchanged if the instance still serves over UDP.
     fn check_remaining_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         self.check = match build_address_check(CheckKind::Tcp, "", instance, defaults) {
             _ if instance.service.port_list().is_empty() => Check::for_unreachable_ports(),
@@ -547,8 +551,8 @@ impl CheckPlan {
             _ => self.check_from_arguments(instance, defaults),
         };
         if check.is_err() && instance.guidance.is_unreachable {
-            // Advice about the arguments would mislead: they name a port that was dropped as
-            // unreachable.
+            // The check's arguments refer to a port that was dropped as unreachable. Report that,
+            // since advice about the arguments would mislead.
             self.check = Check::for_unreachable_ports();
             return;
         }

@@ -54,7 +54,7 @@ struct MonitoredInstance {
     /// Whether the container has no service name and no Sidecar labels
     /// ([`Instance::is_unlabelled`]).
     is_unlabelled: bool,
-    /// The names by which a replacement of the instance is recognised
+    /// The names that identify a container that replaces this instance
     /// ([`Instance::container_names`]).
     container_names: Vec<String>,
     /// Whether the instance's addresses were resolved from DNS names in the static file.
@@ -65,7 +65,8 @@ struct MonitoredInstance {
     reporter: Reporter,
     /// End of the [`monitor::START_PERIOD`] of a container that has not been alive yet.
     starting_until: Option<Instant>,
-    /// Reports the check's failure, without logging it, until `starting_until`.
+    /// Reports a failing check until `starting_until`. Its problems are not logged, since failures
+    /// are expected at startup.
     start_reporter: Reporter,
     /// The named ports (those that stand-ins forward to) that refuse connections; `None` before
     /// their first test.
@@ -82,12 +83,13 @@ struct MonitoredInstance {
     task: Option<AbortOnDropHandle<()>>,
 }
 
-/// Facts about a check that only its results reveal.
+/// What running a check has revealed besides pass or fail.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct CheckFindings {
     /// A notice about a limitation of the check, from the last passing result.
     notice: Option<Diagnostic>,
-    /// The endpoint that the last result refers to, if it differs from the one in the arguments.
+    /// The endpoint that the last check result refers to, if it differs from the address in the
+    /// check's arguments.
     endpoint: Option<SocketAddr>,
     /// Whether the last check failed although the server responded.
     has_answered: bool,
@@ -333,7 +335,7 @@ impl<P: Probe> HealthChecker<P> {
         if self.shortage.take_if_resolved(now.into_std()).is_some() {
             self.shortage_reporter.set(None);
         }
-        // Never ignore the failure of a constant check, as it does not run again.
+        // A check with a constant result only runs once, so its failure must never be ignored.
         let has_failed = outcome.result.is_err() && !monitored.plan.check.has_constant_result();
         let is_present = || bind_address::is_present(self.defaults.advertise_ip);
         if self
@@ -508,9 +510,9 @@ impl MonitoredInstance {
                 ended: crash.ended,
             };
         }
-        // The user has not defined health for an unlabelled container. A failure must not raise an
-        // alert, and an open port must not make it a healthy instance of a service named after its
-        // image.
+        // Report an unlabelled container as `Unknown` if it fails or only has a TCP check, since
+        // the user never asked for it to be checked. A failure must not raise an alert, and a
+        // merely open port must not create a healthy service named after the image.
         let tells_nothing = self.is_unlabelled
             && (self.state.status == Status::Unhealthy || self.plan.kind == CheckKind::Tcp);
         let status = match self.state.status {
@@ -540,7 +542,7 @@ impl MonitoredInstance {
         }
     }
 
-    /// Stores the findings of a result; returns `false` if nothing changed.
+    /// Updates `findings` from a check result. Returns whether they changed.
     fn record_findings(&mut self, result: &Result<ProbeSuccess, ProbeFailure>) -> bool {
         let findings = match result {
             Ok(success) => CheckFindings {

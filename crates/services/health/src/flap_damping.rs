@@ -29,13 +29,15 @@ pub(super) const DAMPING_RULE_TEXT: &str = "each change from alive to unhealthy 
 /// The health check results of one instance, and the status derived from them.
 #[derive(Debug, Clone)]
 pub(super) struct CheckState {
-    /// Current status; `Unknown` until the results have decided.
+    /// The current status; `Unknown` until enough results have come in to reach the rise or fall
+    /// threshold.
     pub(super) status: Status,
     /// Whether the last check passed; `None` before the first result.
     last: Option<bool>,
     /// Number of equal results in a row, the last one included.
     pub(super) in_a_row: u64,
-    /// Whether the instance works, regardless of damping; `None` until the results have decided.
+    /// Whether the instance is healthy by its check results alone, ignoring flap damping; `None`
+    /// until the rise or fall threshold is first reached.
     is_healthy: Option<bool>,
     penalty: f64,
     /// Time at which `penalty` was computed.
@@ -57,7 +59,7 @@ impl CheckState {
         }
     }
 
-    /// Whether the results have decided on the status.
+    /// Whether enough results have come in to determine the status.
     pub(super) fn is_decided(&self) -> bool {
         self.status != Status::Unknown
     }
@@ -97,7 +99,8 @@ impl CheckState {
         self.update_status(now)
     }
 
-    /// Evaluates the damping again. Returns whether the status changed.
+    /// Recomputes the status, ending flap damping if it has expired. Returns whether the status
+    /// changed.
     pub(super) fn update_status(&mut self, now: Instant) -> bool {
         self.is_damped = self.damping_ends_at().is_some_and(|release| release > now);
         let status = match self.is_healthy {
@@ -123,8 +126,8 @@ impl CheckState {
         self.is_damped |= self.penalty > PENALTY_SUPPRESS_THRESHOLD;
     }
 
-    /// Time at which few enough points are left to end the damping; `None` if the instance is not
-    /// damped.
+    /// Returns when the penalty will have decayed enough for damping to end; `None` if the instance
+    /// is not damped.
     fn damping_ends_at(&self) -> Option<Instant> {
         let half_lives = (self.penalty / PENALTY_REUSE_THRESHOLD).log2().max(0.0);
         let penalty_at = self.penalty_at.filter(|_| self.is_damped)?;

@@ -21,7 +21,7 @@ use net::{
     http_connection::Stream,
 };
 
-/// Maximum length of a response, in bytes; a valid one has seven.
+/// Maximum size of a response body, in bytes. A valid response is 7 bytes long.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024;
 /// Maximum size of the headers or trailers, in bytes.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
@@ -95,7 +95,8 @@ async fn call_health_check(
         .within("opening HTTP/2", handshake)
         .await?
         .map_err(broken)?;
-    // The connection ends with this function; its errors also reach the sender.
+    // The connection task is aborted when this function returns. Its errors can be ignored here,
+    // since the request fails with them too.
     let _connection = AbortOnDropHandle::new(sys::task::spawn(async move {
         let _ = connection.await;
     }));
@@ -148,7 +149,7 @@ fn build_request(target: &GrpcTarget) -> Result<Request<Full<Bytes>>, GrpcError>
         })
 }
 
-/// `HealthCheckRequest { string service = 1 }`, as one uncompressed message.
+/// Encodes `HealthCheckRequest { string service = 1 }` as one uncompressed gRPC message.
 fn encode_request(service: &str) -> Bytes {
     let mut message = BytesMut::new();
     if !service.is_empty() {
@@ -248,7 +249,8 @@ fn serving_status(framed: &[u8]) -> Result<&'static str, GrpcError> {
     })
 }
 
-/// The last varint of field 1, 0 when there is none; other fields are skipped as protobuf requires.
+/// Decodes field 1 of a protobuf message as a varint. As protobuf requires, the last occurrence
+/// wins, a missing field is 0, and other fields are skipped.
 fn decode_status_field(mut message: &[u8]) -> Option<u64> {
     let mut status = 0;
     while !message.is_empty() {

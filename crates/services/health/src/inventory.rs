@@ -86,7 +86,8 @@ impl Inventory {
             },
             SourceEvent::InitDone => self.complete_listing(source),
             SourceEvent::Apply(instance) => {
-                // This event is newer than the instance in the incomplete listing.
+                // Also update a listing in progress, so that completing it does not overwrite this
+                // newer version of the instance.
                 if let Some(pending) = &mut listing.pending {
                     pending.insert(instance.service.id.clone(), instance.clone());
                 }
@@ -134,8 +135,8 @@ impl Inventory {
     }
 
     /// Maps the ID of each new static instance to the `gone` instance that it replaces. Editing an
-    /// entry of the static file changes its ID, although the service keeps running. A shared port
-    /// is stronger evidence than a name, which several entries may have.
+    /// entry of the static file changes its ID, although the service keeps running. A match by port
+    /// is preferred to a match by name, since several entries may have the same name.
     fn find_predecessors(
         &self,
         complete: &BTreeMap<String, Instance>,

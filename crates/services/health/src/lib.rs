@@ -54,17 +54,17 @@ use sys::subprocess::reaper::ProcessReaper;
 pub enum LocalUpdate {
     /// An instance is new, or its record or health status has changed.
     Present {
-        /// The instance; its status is the result of its checks (`Unknown` before the first
-        /// result), its `updated` is meaningless.
+        /// The instance's record. Its status is the result of the checks, or `Unknown` before the
+        /// first result. Its `updated` field is not meaningful.
         service: Service,
-        /// Whether the checks have decided the instance's status since it was discovered. One
-        /// result is enough unless the user configured more. Until then, the writer keeps the last
-        /// status known to the cluster.
+        /// Whether enough checks have run since discovery to decide the instance's status. One
+        /// result is enough unless the user configured more. Until then, the catalog writer keeps
+        /// the last status known to the cluster.
         checked: bool,
         /// Whether the instance could serve despite its status, because it is only stopping, paused
         /// or flap-damped. It then gets traffic if it is the last instance of its service.
         can_serve: bool,
-        /// The names by which a replacement of the instance is recognised
+        /// The names that identify a container that replaces this instance
         /// ([`discovery::Instance::container_names`]).
         container_names: Vec<String>,
     },

@@ -27,7 +27,8 @@ const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// Connect timeout. Over a local Docker bridge, connecting takes microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of ports that are examined, and of other ports in a message.
+/// Maximum number of a container's ports that are examined. Also limits how many of its other
+/// listening ports a message lists.
 const EXAMINED_PORTS_MAX: usize = 8;
 
 /// A container whose listening sockets are examined, to explain why it refuses connections.
@@ -85,8 +86,9 @@ impl ExaminedContainer {
         (!ports.is_empty()).then_some(Self { id, ip, ports })
     }
 
-    /// Diagnoses a project's container from the `listeners` that discovery has observed. Any of its
-    /// declared ports may be unused, so only listening on loopback alone is a fault.
+    /// Finds the listening fault of a project's container, from the `listeners` that discovery has
+    /// observed. A declared port may legitimately be unused, so the only fault is that the
+    /// container listens on nothing but loopback addresses.
     pub(super) fn fault_in_project(&self, listeners: &[SocketAddr]) -> Option<ListenFault> {
         if listeners
             .iter()
@@ -158,8 +160,8 @@ impl ExaminedContainer {
     }
 }
 
-/// The port inside the container. The address of a binding does not matter: it may be one that
-/// other hosts cannot use.
+/// Returns the container port that `port` is published from. Bindings are matched by port number
+/// only, since a binding's address may be one that other hosts cannot use.
 fn container_port(instance: &Instance, port: &Port) -> u16 {
     let mut bindings = instance.bindings.iter();
     match bindings.find(|binding| binding.port == port.port) {
@@ -221,8 +223,7 @@ fn evaluate_endpoint(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortList
     })
 }
 
-/// The likely fault of a container that refuses connections, and whose processes the agent does not
-/// see.
+/// Guesses why a container refuses connections, for when the agent cannot see its processes.
 fn guessed_fault(endpoint: SocketAddr) -> ListenFault {
     ListenFault {
         cause: "if its program has started, it probably listens on 127.0.0.1, which is reachable only inside the container"

@@ -16,8 +16,8 @@ use crate::{
     probe::{Probe, ProbeFailure},
 };
 
-/// Maximum number of ports to test, since all of them may be listed in the record. Further ports
-/// count as open.
+/// Maximum number of ports to test. The limit bounds the service record, which lists each port that
+/// refuses connections. Further ports count as open.
 const TESTED_PORTS_MAX: usize = 32;
 /// Total timeout for testing all ports. Over a local Docker bridge, connecting takes microseconds.
 const PORT_TESTS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -41,7 +41,8 @@ impl NamedPortTests {
         });
         Self {
             pending: addresses.take(TESTED_PORTS_MAX).collect(),
-            // Instances outside projects have nothing to report.
+            // An instance outside a project has no ports to test. Start with an empty result, so
+            // that no change is ever reported.
             refusing: (!service.traits.is_in_project()).then(Vec::new),
         }
     }

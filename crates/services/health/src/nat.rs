@@ -35,12 +35,13 @@ use tracing::info;
 
 use crate::check::{self, Check, CheckDefaults, CheckPlan};
 
-/// Timeout for a port that has never responded. It is short because the first check waits for it,
-/// and the router is only milliseconds away.
+/// Connect timeout for a port that has never responded. It is short because the instance's first
+/// health check waits for the test, and the NAT router is only milliseconds away.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout of later tests, long enough for Linux to retransmit a lost SYN after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Backoff between the tests of a port. It starts short, since a new server is about to listen.
+/// Backoff between the tests of a port. The first delays are short, since a newly started server
+/// will probably listen soon.
 const TEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
 
 /// The protocol and number of a port on the advertised address.
@@ -56,7 +57,7 @@ enum NatPath {
     /// The advertised address leads back to this host.
     Hairpin,
     /// The advertised address may lead to another machine. This state is final: if that machine
-    /// fails, the local process must not get its clients.
+    /// fails, its clients must not be sent to a local process on the same port.
     Forwarded,
     /// The advertised address does not respond, and the server listens on this local address.
     Local(IpAddr),
@@ -82,8 +83,9 @@ impl NatPath {
             (.., ConnectOutcome::FromElsewhere) => Self::Forwarded,
             (Protocol::Tcp, _, ConnectOutcome::FromHere) => Self::Hairpin,
             (_, Some(ip), _) => Self::Local(ip),
-            // A TCP server that restarts keeps its route. A UDP socket may just have been a
-            // client's.
+            // Nothing listens at the moment. Keep the path of a TCP port, since its server may be
+            // restarting. Forget that of a UDP port, since the socket seen earlier may have
+            // belonged to a client.
             (Protocol::Tcp, None, _) if self != Self::Untested => self,
             (_, None, _) => Self::Unlistened,
         }
@@ -152,7 +154,8 @@ impl NatPorts {
         }
     }
 
-    /// Ends the tests that only this instance needs, except for those of the `kept` ports.
+    /// Removes instance `id` as a user of all ports except the `kept` ones, and stops testing the
+    /// ports that no instance uses any more.
     pub(super) fn release_instance(&mut self, id: &str, kept: &[PortKey]) {
         for (port, test) in &mut self.tests {
             if !kept.contains(port) {
@@ -325,7 +328,9 @@ impl PortTester {
     }
 
     async fn connect_to_advertised(&self, way: NatPath) -> std::io::Result<ConnectOutcome> {
-        // Detecting a hairpin makes the kernel scan all its connections, so only do that once.
+        // Detecting a hairpin (a connection that the router sends back to this host) makes the
+        // kernel scan all its connections. Once a hairpin is known, only test that the port
+        // responds.
         if way == NatPath::Hairpin {
             return half_open::probe(self.public)
                 .await

@@ -26,7 +26,7 @@ pub(super) struct ProbeSuccess {
     pub(super) summary: String,
     /// The beginning of the response body or of the command's output.
     pub(super) output: String,
-    /// A notice about a limitation of the check that only running it reveals.
+    /// A notice about a limitation of the check that was found while running it.
     pub(super) notice: Option<Diagnostic>,
 }
 
@@ -150,7 +150,7 @@ impl ProbeFailure {
         )
     }
 
-    /// The endpoint that failed, if it is not the one of the check's arguments.
+    /// Returns the endpoint that failed, if it differs from the address in the check's arguments.
     pub(super) fn failed_endpoint(&self) -> Option<SocketAddr> {
         match self {
             Self::NoListener { endpoint, .. } => Some(*endpoint),

@@ -21,7 +21,7 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(super) struct Schedule {
     interval: Duration,
-    /// The first wait at the steady interval. It differs between instances, so that those
+    /// The delay before the first regular check. It differs between instances, so that those
     /// discovered together are not always checked together.
     first_wait: Option<Duration>,
     /// The retry backoff while the instance is new.
@@ -29,8 +29,8 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// `id` determines the phase of the steady checks, deterministically, so that runs are
-    /// reproducible.
+    /// Creates a schedule. The instance's `id` determines the offset of its regular checks within
+    /// the interval, so that runs are reproducible.
     pub(super) fn new(interval: Duration, id: &str) -> Self {
         // The phase must include the low bits of the hash, because similar IDs differ only there.
         let hash = sys::fnv1a(id.bytes());

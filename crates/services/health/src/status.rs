@@ -39,14 +39,14 @@ pub struct CheckStatus {
     pub rise: u32,
     /// Number of consecutive failures that make the instance unhealthy.
     pub fall: u32,
-    /// Status that follows from the results: `Alive`, `Unhealthy`, or `Unknown` until they have
-    /// decided.
+    /// The status according to the check results: `Alive`, `Unhealthy`, or `Unknown` until there
+    /// are enough results.
     pub status: Status,
     /// Number of equal results in a row, the last one included.
     pub in_a_row: u64,
     /// The last result; `None` before the first.
     pub last: Option<CheckEvidence>,
-    /// Damping that delays a change of the status; `None` without a delay.
+    /// Set while flap damping delays the instance's return to `Alive`.
     pub damped: Option<Damped>,
 }
 
@@ -99,7 +99,7 @@ pub struct CheckTotals {
 pub struct Damped {
     /// The flap damping rule, in words.
     pub rule: String,
-    /// End of the delay if nothing else happens, RFC 3339.
+    /// When the damping ends unless the instance fails again, in RFC 3339 format.
     pub until: String,
 }
 

@@ -22,7 +22,7 @@ use sys::process::descriptors::is_resource_exhaustion;
 
 /// Timeout for connecting to the container. Over a local Docker bridge, that takes microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout for the port proxy to close a connection that the container refused.
+/// How long to wait for Docker's userland proxy to close a connection that the container refused.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a process listens inside a container.
@@ -85,7 +85,8 @@ pub(super) async fn check_listener(
     })
 }
 
-/// Whether a server behind the port keeps a connection open or sends something.
+/// Connects to a published port, and returns whether the connection stays open or receives data.
+/// Either shows that a server is behind the port.
 async fn keeps_connection_open(published: SocketAddr, deadline: Deadline) -> io::Result<bool> {
     let until = deadline.at.min(Instant::now() + CLOSE_TIMEOUT);
     let mut stream = match timeout_at(until, TcpStream::connect(published)).await {

@@ -27,15 +27,17 @@ pub(super) enum TrialVerdict {
 }
 
 impl HttpTrial {
-    /// Runs the request once. With [`TrialVerdict::Fallback`], the result is that of the fallback.
+    /// Runs the trial HTTP request once, and returns the verdict and the check result. If the
+    /// verdict is [`TrialVerdict::Fallback`], the result comes from the TCP check.
     pub(super) async fn run(
         &self,
         probe: &mut impl Probe,
         request: &Check,
         limit: Duration,
     ) -> (TrialVerdict, ProbeResult) {
-        // Test TCP first: Docker's userland proxy closes connections while the server is still
-        // starting, just as PostgreSQL does after an HTTP request.
+        // Wait until the TCP check passes before sending HTTP. While the server is still starting,
+        // Docker's userland proxy closes connections. That looks just like a non-HTTP server such
+        // as PostgreSQL rejecting the request.
         if self.is_unlabelled
             && let Err(failure) = probe.run(&self.fallback, limit).await
         {
@@ -51,9 +53,11 @@ impl HttpTrial {
         }
     }
 
+    /// Decides from the trial request's result whether to keep the HTTP check.
+    ///
     /// A service only falls back to TCP on proof that it does not speak HTTP, since a TCP check
     /// would send clients to a broken HTTP server. An unlabelled container has no clients, and only
-    /// keeps the HTTP check if that passes.
+    /// keeps the HTTP check if the request passes.
     fn verdict(&self, result: &ProbeResult) -> TrialVerdict {
         match result {
             Ok(_) => TrialVerdict::Request,

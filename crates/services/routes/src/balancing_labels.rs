@@ -56,13 +56,15 @@ impl Balancing {
         })
     }
 
-    /// Whether the service may have a primary and backups. A `Balancing` without `Sticky` and
-    /// `OnUnhealthy` only exists if some instance is a backup.
+    /// Whether the service may have a primary instance and backups. This is also true if neither
+    /// `Sticky` nor `OnUnhealthy` is set, because a `SidecarBackup` label is then the only reason
+    /// for these settings to exist.
     pub fn may_have_backups(&self) -> bool {
         self.closes || self.sticky.is_none() || !self.standby.is_empty()
     }
 
-    /// Whether a hash chooses the instance. Weights must then be the same on all hosts.
+    /// Whether the proxy picks an instance by hashing. All hosts must then use the same weights, so
+    /// that they pick the same instance.
     pub(super) fn selects_by_hash(&self) -> bool {
         self.sticky
             .as_ref()

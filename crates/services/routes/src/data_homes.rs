@@ -45,7 +45,8 @@ pub(super) fn second_copy_problem(exclusion: &RouteExclusion, home: &str) -> Pro
     .run(format!("docker stop {}", shell_quote(id)))
 }
 
-/// Returns the problems of services whose callers write, or have written, to different volumes.
+/// Returns a problem for each service whose data may be split, because its callers write or have
+/// written to different volumes.
 pub(super) fn split_data_problems(services: &NamedServices, host: &LocalHost) -> Vec<Problem> {
     let mut problems = home_conflict_problems(&host.homes);
     for (name, service) in services {
@@ -82,8 +83,9 @@ pub fn departed_home_remedy(service: &str) -> String {
     )
 }
 
-/// Reports that a copy of a stateful service was forced to serve while `home`, the host with its
-/// data, is away. That looks like a restore until `home` returns.
+/// Reports that the user forced a copy of a stateful service to serve on the host `copy`, while
+/// `home`, the host with its data, is away. Until `home` returns, this cannot be told apart from
+/// restoring a backup.
 fn forced_copy_problem(service: &str, copy: &str, home: &str) -> Problem {
     Problem::warning(DATA_PROBLEM_COMPONENT, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
         .about(service)

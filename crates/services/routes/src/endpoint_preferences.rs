@@ -26,8 +26,9 @@ pub(super) struct EndpointPreferences {
 }
 
 impl EndpointPreferences {
-    /// Weights a route's endpoints, and moves those that get no traffic to the reserve. While
-    /// traffic ramps back up to nearby instances, returns the route with its final weights.
+    /// Weights a route's endpoints, and moves those that get no traffic to the reserve. If traffic
+    /// is ramping back up to nearby instances, returns a copy of the route with the weights that it
+    /// will have after the ramp-up.
     pub(super) fn apply_to_route(
         &mut self,
         key: RouteKey,
@@ -110,8 +111,8 @@ impl EndpointPreferences {
     }
 }
 
-/// Removes and returns the endpoints on hosts to which this one cannot connect, unless there are no
-/// others.
+/// Removes and returns the endpoints on hosts that this host cannot connect to. If that applies to
+/// all endpoints, they stay in the route.
 fn take_unreachable_endpoints(route: &mut Route, host: &LocalHost) -> Vec<Endpoint> {
     let hosts = &host.unreachable;
     let mut endpoints = route.endpoints.iter();

@@ -39,8 +39,8 @@ pub(super) fn guest_targets(
         // service by now.
         let is_usable = is_here || matches!(instance.status, Status::Alive | Status::Draining);
         for ((protocol, _), offered) in offer.ports() {
-            // A fallback is safe through a tunnel, because the receiving host verifies the port's
-            // service.
+            // An unhealthy instance that serves as a fallback is still safe to use through a
+            // tunnel, because the receiving host verifies which service the port belongs to.
             let is_fallback = instance.traits.is_fallback() && offered.destination.tunnel.is_some();
             if !is_usable && !is_fallback {
                 continue;

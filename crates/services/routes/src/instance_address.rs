@@ -41,8 +41,9 @@ pub fn announced_address(service: &Service, protocol: Protocol, way: SocketAddr)
     ip.map_or(way, |ip| SocketAddr::new(ip, way.port()))
 }
 
-/// Rejects addresses that do not name a single host. To a connecting socket, `0.0.0.0` and `::` in
-/// a record mean *this* host; no host accepts TCP connections on a multicast or broadcast address.
+/// Whether `ip` identifies a single host. `0.0.0.0` and `::` do not: a socket that connects to them
+/// reaches its own host. Nor do multicast and broadcast addresses, on which no host accepts TCP
+/// connections.
 pub(super) fn is_unicast_address(ip: &IpAddr) -> bool {
     let broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
     !(ip.is_unspecified() || ip.is_multicast() || broadcast)

@@ -116,8 +116,9 @@ pub struct Routes {
     /// The routes that TCP ports will have once traffic has fully ramped back up to their nearby
     /// instances.
     pub after_ramp_up: PortMap<Route>,
-    /// Instances that are not routed although they offer a ServicePort, with the reason: alive
-    /// ones, and others whose port or mode belongs to other instances. Sorted.
+    /// The instances that offer a ServicePort but are left out of its route, each with the reason.
+    /// Sorted. An instance that is not alive is only listed if its port or proxy mode conflicts
+    /// with other instances.
     pub excluded: Vec<RouteExclusion>,
     /// Address of this host in the cluster, if known. Instances receive it as the client address of
     /// local clients.
@@ -143,8 +144,8 @@ pub struct Route {
     /// Alive instances, ordered by host, ID and address, without duplicates. In tcp mode never
     /// empty.
     pub endpoints: Vec<Endpoint>,
-    /// Alive instances that only get requests when no endpoint responds, because the endpoints are
-    /// nearer or this host cannot connect to these instances' hosts.
+    /// Alive instances that only get requests when no endpoint responds. An instance is in the
+    /// reserve if the endpoints are nearer, or if this host cannot connect to its host.
     pub reserve: Vec<Endpoint>,
     /// Instances on [silent hosts](catalog::SilentHost) whose clients wait for the host to return.
     /// If the route has no other instances, these are also its endpoints. Otherwise only clients
@@ -168,13 +169,14 @@ impl Route {
         self.placement.needs_builtin()
     }
 
-    /// Whether the owner of the port has no alive instance. Clients get 503.
+    /// Whether the route has no endpoints, because its service has no alive instance. HTTP clients
+    /// then get a 503.
     pub fn is_vacant(&self) -> bool {
         self.endpoints.is_empty()
     }
 
-    /// Returns the route with only the wanted instances. The reserve takes the place of the
-    /// endpoints if none is left.
+    /// Returns a copy of the route with only the instances that satisfy `is_wanted`. If no endpoint
+    /// remains, the reserve instances become the endpoints.
     #[must_use]
     pub fn filtered(&self, is_wanted: impl Fn(&Endpoint) -> bool) -> Self {
         let mut route = self.clone();
@@ -221,7 +223,7 @@ pub struct Endpoint {
     /// The address to which this host connects: the instance's own address and port, or the tunnel
     /// address of the instance's host.
     pub address: SocketAddr,
-    /// The instance behind the tunnel, if there is one.
+    /// The instance's port at the far end of the tunnel; `None` for a direct connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel: Option<TunneledPort>,
     /// For a private port on this host, identifies the container that owns the address
@@ -248,8 +250,8 @@ impl Endpoint {
         }
     }
 
-    /// Whether external clients can use the endpoint's address: it needs no tunnel, and the real
-    /// port behind `port` is not private.
+    /// Whether clients outside the cluster can connect to the endpoint's address: it needs no
+    /// tunnel, and the instance's port for the ServicePort `port` is not private.
     pub fn is_public(&self, (protocol, port): PortKey, snapshot: &Snapshot) -> bool {
         let record = snapshot.service(&self.hostname, &self.id);
         let real = record.and_then(|record| record.port_for_service_port(port, protocol));
@@ -290,13 +292,13 @@ pub enum ExclusionReason {
     NoAddress(String),
     /// The port is on another host, at a host-local address such as loopback.
     OnLoopback(String),
-    /// The real port is 0.
+    /// The instance's own port number, to which the ServicePort maps, is 0.
     NoPort,
     /// The instance needs a tunnel, but one of the two hosts has no gossip key.
     NoKey,
     /// The instance needs a tunnel, but its host accepts none.
     NoTunnel,
-    /// The instance is stateful, but its service's data is on the other host named here.
+    /// The instance is stateful, but its service's data is on another host. Holds that host's name.
     SecondCopy(String),
 }
 
@@ -358,7 +360,7 @@ impl Routes {
         tcp.chain(udp.map(|(port, route)| ((Protocol::Udp, port), route)))
     }
 
-    /// Returns the tokens of all instances that get traffic.
+    /// Returns the [`instance_token`] of every instance in a route, including the reserve.
     pub fn routed_tokens(&self) -> BTreeSet<u64> {
         let numbered = self
             .by_port
@@ -465,8 +467,8 @@ impl Routes {
         wanted.map(|(port, route)| (*port, route.clone())).collect()
     }
 
-    /// Returns whether a proxy has nothing to serve: no port, no project, and no tunnel of other
-    /// hosts.
+    /// Returns whether a proxy has nothing to serve: no ServicePort, no project service, and no
+    /// incoming tunnels.
     pub fn is_empty(&self) -> bool {
         let has_ports = !(self.by_port.is_empty() && self.udp.is_empty() && self.vacant.is_empty());
         !has_ports && self.named.is_empty() && !self.tunnels.is_expected

@@ -26,24 +26,27 @@ use catalog::{LocalityPolicy, Snapshot};
 
 use super::{Endpoint, Route};
 
-/// Maximum load of an instance, in even shares.
+/// Maximum load of an instance, as a multiple of the load that it would get without locality
+/// preferences.
 const OVERLOAD_FACTOR_MAX: f64 = 2.0;
-/// Capacity assumed for a full instance, as a fraction of its limit, since the other instances may
-/// only be ramping up.
+/// Lower bound on an instance's remaining capacity, as a fraction of its load limit. A full
+/// instance must still be able to take requests while the other instances are ramping up.
 const CAPACITY_FRACTION_MIN: f64 = 1e-6;
-/// If the instances at some distance would get at most this share of the requests, they get none.
+/// A locality tier whose instances would get at most this fraction of the requests gets none.
 const TRAFFIC_SHARE_MIN: f64 = 0.001;
 /// Duration of the ramp-up to nearby instances that have come back, and its number of steps.
 const RAMP_UP_TIME: Duration = Duration::from_secs(10);
 const RAMP_UP_STEPS: u32 = 5;
 /// Maximum weight of an endpoint, and the approximate sum of all weights, when weights are computed
-/// from the shares. The kernel has 1,024 round-robin slots per service.
+/// from traffic shares. The sum fits the 1,024 round-robin slots that the kernel data plane has per
+/// service.
 const WEIGHT_MAX: f64 = 255.0;
 const WEIGHTS_SUM: f64 = 1000.0;
 /// Number of locality tiers: on the same host, in the same zone, in the same region, elsewhere.
 const TIER_COUNT: usize = 4;
 
-/// Cumulative share of the requests that goes to the instances within each distance.
+/// For each locality tier (host, zone, region, cluster), the fraction of this host's requests that
+/// go to instances in that tier or a nearer one.
 type CumulativeShares = [f64; TIER_COUNT];
 
 /// The IDs of a host's locality tiers: the host itself, its zone, its region and the cluster. An
@@ -108,7 +111,8 @@ impl LocalityMap {
 
     /// Returns a host's locality tiers, as far as they matter for this policy.
     fn tiers(&self, hostname: &str, policy: LocalityPolicy) -> LocalityTiers {
-        // The records of a host can arrive before it is a member.
+        // A host's records can arrive before the host is known as a member. Treat such a host as
+        // belonging only to the cluster tier.
         let unknown = [EMPTY_TIER, EMPTY_TIER, EMPTY_TIER, CLUSTER_TIER];
         let circles = self.tiers_by_host.get(hostname).copied().unwrap_or(unknown);
         match policy {
@@ -130,7 +134,7 @@ impl LocalityMap {
 pub(super) struct LocalityPreference {
     pub(super) policy: LocalityPolicy,
     parts: CumulativeShares,
-    /// The ramp-up in progress: its start time, and the shares before it.
+    /// The ramp-up in progress, if any: its start time, and the traffic shares at that time.
     ramp_up: Option<(Instant, CumulativeShares)>,
 }
 
@@ -268,7 +272,7 @@ impl TrafficSplit {
                 .filter(|candidate| candidate.distance == level)
                 .collect();
             let room: f64 = group.iter().map(|candidate| candidate.share).sum();
-            // The requests for a distance without an instance go to the next one.
+            // If this tier has no instance, its requests carry over to the next wider tier.
             let requests = if room > 0.0 && part - given > TRAFFIC_SHARE_MIN {
                 part - std::mem::replace(&mut given, *part)
             } else {
@@ -297,7 +301,8 @@ impl TrafficSplit {
             let weight = if candidate.share == 0.0 {
                 0
             } else if most <= least * 1.001 {
-                // If the shares are proportional to the configured weights, keep those.
+                // The shares are proportional to the configured weights, so keep the configured
+                // weight.
                 endpoint.weight
             } else {
                 (candidate.share / unit + rounding_offset(&around.hostname, &endpoint)) as u8
@@ -314,8 +319,9 @@ impl TrafficSplit {
     }
 }
 
-/// Returns a fraction from 0 to 1 to add to a weight before truncating it. It differs between
-/// hosts, so that together they give each endpoint its share, even one below the smallest weight.
+/// Returns a pseudo-random fraction from 0 to 1 to add to a weight before truncating it. Each host
+/// rounds differently, so across all hosts an endpoint gets its fair share, even if its exact
+/// weight is below 1.
 fn rounding_offset(hostname: &str, endpoint: &Endpoint) -> f64 {
     let mut hasher = DefaultHasher::new();
     (hostname, &endpoint.hostname, &endpoint.id).hash(&mut hasher);

@@ -31,8 +31,8 @@ pub(super) fn prefer_local_instance(route: &mut Route, claims: &[Claim], hostnam
     route.reserve.extend(foreign);
 }
 
-/// Whether a hash chooses the instance, or the oldest instance has `Locality` set to `any` or
-/// `zone`.
+/// Whether the service asks for traffic to be spread across hosts: it picks instances by hashing,
+/// or its oldest instance has `Locality` set to `any` or `zone`.
 fn is_balanced_across_hosts(route: &Route, claims: &[Claim]) -> bool {
     let instances = claims.iter().map(|claim| &*claim.service);
     let oldest = instances.min_by_key(|instance| ClaimRank::new(ClaimState::Holding, instance));

@@ -39,8 +39,8 @@ fn no_host_runs_problem(name: &str) -> Problem {
 /// Reports a stateful service whose home (the host with its data) has left the cluster or was
 /// forgotten. Unlike a dead host's records, such a host's records soon disappear.
 fn departed_home_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
-    // Without a gossip key, it is this host that is outside the cluster. Advice to restore the data
-    // would then create a second copy.
+    // A host without a gossip key is itself outside the cluster, so the home may be fine. Do not
+    // advise restoring the data, as that would create a second copy.
     if host.tunnel_keys.is_empty() {
         return None;
     }
@@ -59,7 +59,7 @@ fn departed_home_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> O
 
 fn misnamed_project_problem(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
     let services = host.projects.pending.get(name)?;
-    // A service that is listed but stopped is not misnamed.
+    // If any record has this name, even that of a stopped instance, the project name is correct.
     if snapshot
         .services_including_departed()
         .any(|record| record.name == name)
@@ -105,9 +105,9 @@ pub fn may_be_same_compose_service<'a>(
         && announced.all(|service| services.contains(service))
 }
 
-/// The warning for a service that no host runs, while `host` runs its
-/// [counterpart](may_be_same_compose_service). The two may also be staging and production, which
-/// only the operator knows.
+/// Builds the warning for a service that no host runs, while `host` runs [what may be the same
+/// service](may_be_same_compose_service) under another project name. The two projects may also be
+/// separate on purpose, such as staging and production; only the operator knows.
 pub fn other_project_problem(name: &str, other: &str, host: &str) -> Problem {
     let [project, other_project] =
         [name, other].map(|name| name.rsplit_once('/').map_or(name, |(project, _)| project));

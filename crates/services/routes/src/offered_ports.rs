@@ -23,7 +23,8 @@ use super::{
     project_routes::{accepts_as_fallback, uses_fallbacks},
 };
 
-/// Existing instances of one service, healthy or not, and the decisions that depend on them alone.
+/// All instances of one service, healthy or not, and the routing decisions that depend on no other
+/// service.
 #[derive(Debug, Default)]
 pub(super) struct ServiceInstances {
     pub(super) offers: Vec<InstancePorts>,
@@ -44,12 +45,12 @@ pub(super) struct ServiceInstances {
 #[derive(Debug)]
 pub(super) struct InstancePorts {
     pub(super) service: Arc<Service>,
-    /// The stage of the host's silence, if the instance's host was just declared dead but may
-    /// return ([`catalog::SilentHost`]).
+    /// Set if the instance's host is silent: it was just declared dead but may return
+    /// ([`catalog::SilentHost`]).
     pub(super) silence: Option<SilenceStage>,
     pub(super) mode: Option<ProxyMode>,
     pub(super) addresses: Vec<(PortKey, OfferedPort)>,
-    /// Named ports, by their port number in the container.
+    /// The ports that stand-ins forward to, keyed by their port number in the container.
     named: Vec<(PortKey, OfferedPort)>,
     /// ServicePorts that none of the instance's ports can serve.
     pub(super) rejected: Vec<RouteExclusion>,
@@ -113,8 +114,8 @@ impl ServiceInstances {
     pub(super) fn build_route(&self, name: &str, protocol: Protocol, claims: &[Claim]) -> Route {
         let mut modes = claims.iter().filter_map(|claim| claim.service.mode());
         let first = modes.next().filter(|_| protocol == Protocol::Tcp);
-        // Only the claims of a named port can differ in mode. Use tcp then, which carries every
-        // protocol, so that no instance is left out.
+        // Instances can only differ in mode on a named port (one that stand-ins forward to). In
+        // that case use tcp mode, which carries every protocol, so that no instance is left out.
         let mode = first
             .filter(|first| modes.all(|mode| mode == *first))
             .unwrap_or(ProxyMode::Tcp);
@@ -173,8 +174,8 @@ impl ServiceInstances {
         }
     }
 
-    /// Whether an instance's host is confirmed silent and another instance takes its clients.
-    /// Clients of a sticky service are not moved.
+    /// Whether another instance takes over the clients of `offer`, because its host is confirmed to
+    /// be unreachable. Always false for a service with sticky sessions.
     fn is_replaced(&self, offer: &InstancePorts) -> bool {
         let replaces = |other: &InstancePorts| {
             other.silence.is_none()
@@ -192,7 +193,8 @@ impl ServiceInstances {
             && !is_sticky()
     }
 
-    /// Decides which connections may stay open. Returns whether that has changed.
+    /// Recomputes which instances of an `OnUnhealthy=close` service may keep their open
+    /// connections. Returns whether the result has changed.
     pub(super) fn update_retained_instances(&mut self) -> bool {
         let closes = self
             .records()
@@ -214,8 +216,8 @@ impl ServiceInstances {
         is_changed
     }
 
-    /// Returns the service's named routes, if any instance is part of a project. `arrange` applies
-    /// this host's preferences to each.
+    /// Builds the routes by which stand-ins reach the service; `None` unless an instance is part of
+    /// a multi-host project. `arrange` applies this host's endpoint preferences to each route.
     pub(super) fn named_routes(
         &self,
         name: &str,
@@ -242,7 +244,8 @@ impl ServiceInstances {
                 let mut service = service.clone();
                 if uses_fallbacks && accepts_as_fallback(&service, port) {
                     named.fallback_hosts.insert(service.hostname.clone());
-                    // This changes a copy of the record, used only by this claim.
+                    // Treat the fallback instance as alive for this port. Only a private copy of
+                    // the record is changed.
                     Arc::make_mut(&mut service).status = Status::Alive;
                 }
                 ports

@@ -67,9 +67,9 @@ pub(super) fn winning_proxy_mode<'a>(
     strongest_claim(claims)?.1.mode()
 }
 
-/// Returns why an instance that claims a port with this owner is excluded. A conflict with another
-/// service is reported even if the instance is unhealthy, so that the error shows before it has an
-/// effect.
+/// Returns why `record` is excluded from a port that `owner` owns; `None` if no exclusion is to be
+/// reported. A conflict with another service is reported even if the instance is unhealthy, so that
+/// users see the conflict before it affects traffic.
 pub(super) fn exclusion_reason(record: &Service, owner: Option<&str>) -> Option<ExclusionReason> {
     match owner {
         Some(owner) if owner == record.name => None,

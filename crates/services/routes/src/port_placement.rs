@@ -54,8 +54,8 @@ pub enum PortPlacement {
     Builtin {
         /// The interception mode to try first: [`Intake::Steered`], or the same as `fallback`.
         preferred: Intake,
-        /// The interception mode if the kernel refuses to steer, or for an older proxy release that
-        /// cannot.
+        /// The interception mode to use if BPF steering is unavailable, because the kernel refuses
+        /// it or the proxy process is too old to support it.
         fallback: Intake,
     },
     /// HAProxy or Envoy serves the port. The built-in proxy receives this value in place of
@@ -72,7 +72,8 @@ impl Default for PortPlacement {
 }
 
 impl PortPlacement {
-    /// Returns a placement at the built-in proxy with only this interception mode.
+    /// Returns a placement in which the built-in proxy serves the port, with `intake` as both its
+    /// preferred and its fallback interception mode.
     pub fn builtin(intake: Intake) -> Self {
         Self::Builtin {
             preferred: intake,
@@ -107,8 +108,8 @@ impl PortPlacement {
         }
     }
 
-    /// Whether HAProxy and Envoy have to leave a TCP port to the built-in proxy, which also reports
-    /// an unserved one.
+    /// Whether HAProxy and Envoy must leave this TCP port to the built-in proxy. That includes
+    /// unserved ports, which the built-in proxy reports.
     pub fn needs_builtin(self) -> bool {
         matches!(self, Self::Builtin { .. } | Self::Unserved)
     }
@@ -131,11 +132,11 @@ pub(super) struct PortClaimant<'a> {
 enum PortNumberUse {
     /// The instance has a different real port, or its own IP address.
     None,
-    /// The instance uses the number on this host, or on another host, which suggests that a copy
-    /// may start here.
+    /// The instance listens on that port number, either on this host or on another one. In the
+    /// latter case a similar instance may later start on this host.
     OnHost,
-    /// The instance listens on the exact address of the service port, so the proxy could not
-    /// connect to it.
+    /// The instance listens on the very IP address and port of the ServicePort. If the proxy
+    /// intercepted that address, it could not connect to the instance.
     AtBindAddress,
 }
 
@@ -153,10 +154,11 @@ pub(super) fn decide_placement(
     let uses = claimants.iter();
     let uses = uses.map(|claimant| port_number_use(port.1, claimant, host));
     let number_use = uses.max().unwrap_or(PortNumberUse::None);
-    // A container that publishes the number must be able to start again at any time.
+    // Leave the port number free if a container publishes it, even a stopped one: the container
+    // must be able to start again at any time.
     let is_published = host.published.contains(&port) && number_use != PortNumberUse::AtBindAddress;
-    // When the built-in proxy takes over a port, HAProxy or Envoy may keep listening on it until it
-    // has received the new routes, or longer.
+    // When the built-in proxy takes over a port, HAProxy or Envoy may keep listening on that port
+    // until it has received the new routes, or even longer.
     let is_held_by_other_proxy = needs_builtin && host.has_other_proxy && port.0 == Protocol::Tcp;
     // Stay redirected: the container that needed the port number has probably only stopped briefly.
     let was_redirected =

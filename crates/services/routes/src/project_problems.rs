@@ -24,7 +24,7 @@ pub(super) fn local_project_problems(
     snapshot: &Snapshot,
 ) -> Vec<Problem> {
     let local = &host.projects;
-    // The service's home (the host with its data) counts even while the service is stopped there.
+    // Count the service's home as a host with data, even while the service is stopped there.
     let other_data_hosts = |name: &str| {
         let running = named.get(name).into_iter();
         let running = running.flat_map(|service| &service.data_hosts);

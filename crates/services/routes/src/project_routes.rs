@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{PortKey, Route};
 
-/// Services with an existing instance, by names such as `shop/db`.
+/// The routes of each project service that has an instance, keyed by names such as `shop/db`.
 pub type NamedServices = BTreeMap<String, Arc<NamedService>>;
 
 /// Routes to one service of a project.
@@ -30,8 +30,8 @@ pub struct NamedService {
     /// The service's availability. Set even for a service without ports, since others may depend on
     /// it.
     pub availability: Availability,
-    /// Routes by the port inside the containers, sorted. Those without an endpoint are included, in
-    /// every mode.
+    /// The route for each container port, sorted by port. Routes without an endpoint are included,
+    /// whatever their proxy mode.
     pub ports: Vec<(PortKey, Route)>,
     /// The ports on which all endpoints refuse connections.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -44,7 +44,8 @@ pub struct NamedService {
     /// Hosts with a stateful instance that is routed. Not serialised, as proxies do not need it.
     #[serde(skip)]
     pub data_hosts: BTreeSet<String>,
-    /// Hosts whose instances get traffic as fallbacks.
+    /// Hosts with an instance that gets traffic although it is not healthy, because the service has
+    /// no healthy one.
     #[serde(skip)]
     pub fallback_hosts: BTreeSet<String>,
     /// Hosts whose instances force a route into tcp mode, although other instances use http.
@@ -75,8 +76,9 @@ impl Availability {
     }
 }
 
-/// Whether a service's fallback instances get traffic: only if none is alive, and never if a health
-/// check selects the primary.
+/// Whether a service's traffic goes to its fallbacks, the instances whose Docker health check is
+/// not passing. This requires that no instance is alive. It never applies with `SidecarBackup` or
+/// `OnUnhealthy=close`, where the health check selects the primary instance.
 pub(super) fn uses_fallbacks<'a>(mut instances: impl Iterator<Item = &'a Service>) -> bool {
     !instances.any(|instance| {
         let traits = &instance.traits;
@@ -84,7 +86,8 @@ pub(super) fn uses_fallbacks<'a>(mut instances: impl Iterator<Item = &'a Service
     })
 }
 
-/// Whether an instance is a fallback, is not drained, and accepts clients at a port.
+/// Whether an instance that is not healthy may still get traffic on this port: it is marked as a
+/// fallback, is not draining, and does not refuse connections on the port.
 pub(super) fn accepts_as_fallback(instance: &Service, (protocol, number): PortKey) -> bool {
     instance.traits.is_fallback()
         && matches!(instance.status, Status::Unknown | Status::Unhealthy)

@@ -125,8 +125,8 @@ impl Router {
         let older = self.seen.take().unwrap_or(nothing);
         // Names of the services whose offered ports have changed.
         let mut names = std::mem::take(&mut self.due_names);
-        // An instance has the same record whether its host is silent or alive, so remove each old
-        // offer before adding the new one.
+        // Remove instances before adding any. An instance has the same record whether its host is
+        // alive or silent (just declared dead), so a later removal would also remove the new entry.
         for instance in silent_instances_only_in(&older, snapshot) {
             names.extend(self.remove_instance(instance));
         }
@@ -202,9 +202,9 @@ impl Router {
         &self.routes
     }
 
-    /// Recomputes the offers of instances whose records are unchanged, but which this host may now
-    /// reach differently. `tunnel_hosts` are the [`changed_tunnel_hosts`]. Adds the affected
-    /// services to `names`.
+    /// Recomputes the offered ports of instances whose records are unchanged, but which this host
+    /// may now reach differently. `tunnel_hosts` are the [`changed_tunnel_hosts`]. Adds the
+    /// affected services to `names`.
     fn recompute_due_instances(
         &mut self,
         tunnel_hosts: &[&str],
@@ -294,8 +294,8 @@ impl Router {
         }
     }
 
-    /// Completes the target of a local port with its container's address ownership and the address
-    /// at which this host reaches it.
+    /// Returns `target`, a port on this host, with two details filled in: which container owns its
+    /// IP address, and the address at which this host reaches it.
     fn local_target(&self, target: TunnelTarget, service: &Service, port: &Port) -> TunnelTarget {
         let residence = self.host.address_ownership(service, port);
         TunnelTarget {
@@ -326,8 +326,8 @@ impl Router {
         let own = own.filter(|_| !tunnels.keys.is_empty()).into_iter();
         let mut peers = snapshot.tunnel_hosts.values();
         let is_any_private = self.host.is_private || peers.any(|peer| peer.is_private);
-        // Leave out stateful instances that are not on the host with the service's data. Then even
-        // an agent that does not know that host cannot reach them.
+        // Leave out stateful instances unless this host is their service's home. Then even a remote
+        // agent that does not know the home cannot tunnel to the wrong copy.
         let served = own.flat_map(|host| host.live_records());
         for service in served.filter(|service| !self.host.homes.excludes_from_routing(service)) {
             for port in service.port_list() {
@@ -338,8 +338,9 @@ impl Router {
                     let tag = target.tag(service);
                     let target = self.local_target(target, service, port);
                     let entry = tunnels.targets.entry(tag).or_insert(target);
-                    // A new container of the service may reuse the address of one whose record has
-                    // not been withdrawn yet.
+                    // Two records have the same tag if a new container reuses the address of an old
+                    // one whose record is not withdrawn yet. Take the maximum of their address
+                    // ownerships, which prefers one that Docker has confirmed.
                     entry.residence = entry.residence.max(target.residence);
                     tunnels.is_expected |= is_any_private || port.is_private();
                 }
@@ -350,8 +351,8 @@ impl Router {
         }
     }
 
-    /// Decides mode and claims of a service, and adds the affected ports to `ports`. Returns
-    /// whether there were or are exclusions.
+    /// Recomputes a service's proxy mode and port claims, and adds the affected ports to `ports`.
+    /// Returns whether the service had excluded instances before, or has any now.
     fn update_service(&mut self, name: &str, ports: &mut BTreeSet<PortKey>) -> bool {
         let Some(instances) = self.services.get_mut(name) else {
             return false;
@@ -429,7 +430,8 @@ impl Router {
         };
     }
 
-    /// Decides the owner and the route of a port. Returns whether there were or are exclusions.
+    /// Recomputes the owner and the route of a port. Returns whether the port had excluded
+    /// instances before, or has any now.
     fn update_port(&mut self, port: PortKey, snapshot: &Snapshot, now: Instant) -> bool {
         let old_conflicts = self.port_conflicts.remove(&port);
         let had_exclusions = old_conflicts.is_some();
@@ -458,8 +460,9 @@ impl Router {
         let previous = previous.map(|route| route.placement);
         let placement = decide_placement(port, &instances, &self.host, previous);
         let Some(&(owner, owned)) = claims.iter().find(|(name, _)| Some(*name) == owner) else {
-            // While all claims wait, keep the port vacant, so that clients do not reach a container
-            // that publishes the same number.
+            // No service owns the port. If claims are waiting for it, mark it vacant, so that its
+            // clients are refused instead of reaching a container that publishes the same port
+            // number.
             let vacancy = (!claims.is_empty()).then_some(placement);
             self.routes.set_vacancy(port, vacancy);
             if vacancy.is_none() {
@@ -502,7 +505,8 @@ impl Router {
         had_exclusions || has_exclusions
     }
 
-    /// Time at which routes change without a new snapshot.
+    /// Returns when the routes next change without a new snapshot, which happens at each step of a
+    /// locality ramp-up.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         self.preferences.next_ramp_up_step(now)
     }
@@ -559,7 +563,8 @@ fn all_claims<'a>(claims: &'a [(&str, &Vec<Claim>)]) -> impl Iterator<Item = &'a
     claims.iter().flat_map(|(_, claims)| claims.iter())
 }
 
-/// Returns the instances of the silent hosts of `one` that `other` does not have in the same state.
+/// Returns the instances on hosts that are silent (just declared dead) in snapshot `one`, unless
+/// the host is in the same state in snapshot `other`.
 fn silent_instances_only_in<'a>(
     one: &'a Snapshot,
     other: &'a Snapshot,

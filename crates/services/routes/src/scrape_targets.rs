@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Destination, TunneledPort, offered_ports::ServiceInstances};
 
-/// Port at which a stand-in serves the targets of its service: below the ephemeral ports, and
-/// without a registered use.
+/// The port on which a stand-in serves its service's Prometheus targets. It is below the ephemeral
+/// port range, and not registered for any other use.
 const SCRAPE_PORT: u16 = 27777;
 
 /// Targets by the name of their service. No entry is empty.
@@ -89,8 +89,8 @@ pub(super) fn service_scrape_targets(
             targets.push(ScrapeTarget::new(&offer.service, port, way));
         }
     }
-    // A silent host (just declared dead, but may return) has its instances both among the offers
-    // and among the dead hosts' instances, so skip duplicates.
+    // Add the instances of dead hosts. Skip those already added above: a host that was only just
+    // declared dead still has its instances in `offers`.
     let offers = instances.map_or(&[][..], |instances| &instances.offers);
     let is_offered = |lost: &Service| {
         let mut offered = offers.iter().map(|offer| &offer.service);
@@ -100,7 +100,7 @@ pub(super) fn service_scrape_targets(
     for lost in lost.filter(|lost| !is_offered(lost) && !homes.excludes_from_routing(lost)) {
         targets.extend(named_tcp_ports(lost).map(|port| ScrapeTarget::new(lost, port, None)));
     }
-    // Sort, since the offers are in order of arrival.
+    // Sort for a stable result, since `offers` is in the order in which the records arrived.
     targets.sort_by(|a, b| (&a.hostname, &a.id, a.port).cmp(&(&b.hostname, &b.id, b.port)));
     targets
 }
@@ -109,7 +109,7 @@ pub(super) fn dead_host_instances(snapshot: &Snapshot) -> impl Iterator<Item = &
     snapshot.departed.values().flat_map(|host| &host.instances)
 }
 
-/// The named TCP ports of an instance of a project.
+/// Returns the TCP ports of a project's instance that stand-ins forward to.
 fn named_tcp_ports(instance: &Service) -> impl Iterator<Item = u16> {
     let is_target = |port: &&Port| {
         instance.traits.is_in_project()

@@ -26,7 +26,7 @@ use super::ExclusionReason;
 pub struct Destination {
     /// The instance's address, or the address at which its host accepts tunnels.
     pub address: SocketAddr,
-    /// The instance behind the tunnel, if there is one.
+    /// The instance's port at the far end of the tunnel; `None` for a direct connection.
     pub tunnel: Option<TunneledPort>,
     /// For a private port on this host, identifies the container that owns the address
     /// ([`TunnelTarget::residence`]).
@@ -38,9 +38,9 @@ pub struct Destination {
 pub struct TunneledPort {
     /// Address of the instance on its own host. For display only.
     pub address: SocketAddr,
-    /// Identifies the port to the receiving host: a hash of host, service, protocol and address,
-    /// the same in all versions. A container of another service that gets the address has another
-    /// tag.
+    /// Identifies the port to the receiving host. It is a hash of host, service, protocol and
+    /// address, and is stable across versions. If a container of another service reuses the
+    /// address, its port gets a different tag.
     pub tag: u64,
 }
 
@@ -48,7 +48,8 @@ pub struct TunneledPort {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tunnels {
-    /// Valid keys, the preferred one first. Without one, this host has no tunnels.
+    /// The valid tunnel keys, the preferred one first. If there are none, this host uses no
+    /// tunnels.
     pub keys: Vec<TunnelKey>,
     /// This host's tunnel key pair, the keys of expelled hosts, and the admitted guests
     /// ([`LocalHost::tunnel_trust`]).
@@ -60,7 +61,8 @@ pub struct Tunnels {
     /// Ports that guests (non-member client machines) may use, by tunnel tag.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub guest_targets: BTreeMap<u64, GuestTarget>,
-    /// Whether another host or a guest would use a tunnel for one of the targets.
+    /// Whether incoming tunnels are expected: another host or a guest would need one to reach one
+    /// of the targets.
     pub is_expected: bool,
     /// The network namespaces of containers that can only be reached from inside, by IP address
     /// ([`LocalHost::namespaces`]).
@@ -84,8 +86,8 @@ pub struct TunnelTarget {
 pub struct GuestTarget {
     /// Name of the port's service.
     pub service: String,
-    /// Whether the instance belongs to no project. Absent in the targets that 0.4.0 proxies hand
-    /// over.
+    /// Whether the instance belongs to no multi-host project. Targets handed over by a version
+    /// 0.4.0 proxy lack this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_standalone: bool,
     /// Where to forward to, if the port is on another host. Otherwise it is one of

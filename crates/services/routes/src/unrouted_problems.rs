@@ -32,7 +32,8 @@ impl PrivatePortReason {
         }
     }
 
-    /// Adds cause and remedy to the proxy's problem.
+    /// Adds this reason's cause and remedy to `problem`, which reports that a proxy cannot reach
+    /// the port.
     pub fn add_cause_and_remedy(self, problem: Problem) -> Problem {
         match self {
             Self::Unpublished(port) => problem

@@ -32,7 +32,7 @@ pub struct View {
 }
 
 impl View {
-    /// The only entry of `pending_steps` until the writer has published a view.
+    /// The only entry of `pending_steps` until the catalog writer has published its first view.
     pub const PENDING_START: &'static str = "start";
     /// The entry of `pending_steps` while this host's copy of the catalog may be stale, because it
     /// is waiting for changes from a cluster member.
@@ -64,7 +64,7 @@ impl View {
     }
 }
 
-/// Derives the routes of each snapshot, once for all readers.
+/// Derives the routes from each catalog snapshot, so that readers can share one result.
 #[derive(Debug)]
 pub struct RouteDeriver {
     router: Router,
@@ -78,7 +78,8 @@ pub struct RouteDeriver {
 impl RouteDeriver {
     /// Creates a deriver for a host that advertises `advertised`, see [`Router::for_host_at`].
     pub fn for_host_at(advertised: IpAddr) -> Self {
-        // Start above the numbers of an earlier agent: a data plane may still use its routes.
+        // Start the route version at the current time in milliseconds. It must exceed the versions
+        // of any earlier agent, whose routes a data plane may still be using.
         let start = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let start = start.unwrap_or(Duration::ZERO).as_millis();
         Self {
@@ -119,7 +120,8 @@ impl RouteDeriver {
         ));
         self.projects.set(problems);
         let current = &self.routes;
-        // The first routes count as new even without a port: the data plane waits for them.
+        // Always publish the first routes, even if they are empty: the data plane is waiting for
+        // them.
         let is_unchanged = current.number > 0
             && current.host == host.address
             && current.by_port == newest.by_port

@@ -11,8 +11,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Balancing, Endpoint, Intake, PortPlacement, Route};
 
-/// How the built-in proxy listens when it does not steer. Do not add variants: released proxies
-/// would fail to decode them.
+/// How the built-in proxy listens on a port when it does not use BPF steering. Do not add variants:
+/// released proxies would fail to decode them.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Listen {
@@ -23,7 +23,8 @@ enum Listen {
     Ceded,
 }
 
-/// The wire form of a placement. A port without a route is encoded like this, with all fields.
+/// The serialised form of a [`PortPlacement`]. It is used for ports without a route, and always
+/// includes all fields.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct PlacementFlags {
@@ -80,8 +81,8 @@ impl<'de> Deserialize<'de> for PortPlacement {
     }
 }
 
-/// A [`Route`], borrowed for encoding. It repeats the [`PlacementFlags`] to leave out their
-/// defaults.
+/// The serialised form of a [`Route`]. It declares the fields of [`PlacementFlags`] again, so that
+/// it can omit those with default values.
 #[derive(Serialize, Deserialize)]
 struct WireRoute<'a> {
     service: Cow<'a, str>,

@@ -16,7 +16,7 @@ use net::{container_sockets::find_process, resolver::Resolver};
 /// Maximum number of containers in a listing. Each needs an inspection.
 const CLIENTS_MAX: usize = 32;
 
-/// Whether a container has a route to the bind address of services.
+/// Whether a container has a network route to the address on which this host's proxy listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RouteToBindAddress {
     Present,
@@ -40,8 +40,8 @@ pub struct ClientContainer {
     pub resolv_conf: PathBuf,
     /// Whether an orchestrator such as Compose manages the container and would undo manual changes.
     pub is_orchestrated: bool,
-    /// Whether the container is a service or stand-in of a project. Those reach each other without
-    /// a gateway.
+    /// Whether the container is a service or stand-in of a multi-host project. Such containers
+    /// reach each other without a route to the host.
     pub is_in_project: bool,
 }
 

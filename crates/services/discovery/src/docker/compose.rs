@@ -23,7 +23,8 @@ const DEPENDS_ON_LABEL: &str = "com.docker.compose.depends_on";
 /// A label that only containers created by Compose have. The project label is not enough, because
 /// containers also inherit it from an image that Compose built.
 pub(super) const CONTAINER_NUMBER_LABEL: &str = "com.docker.compose.container-number";
-/// Maximum number of projects that a problem names, and the maximum length of a name in characters.
+/// Maximum number of project names in one problem message, and the maximum length of each name in
+/// characters.
 const NAMED_PROJECTS_MAX: usize = 4;
 const PROJECT_CHARS_MAX: usize = 64;
 
@@ -47,8 +48,8 @@ pub(super) fn has_service_alias(container: &Container, aliases: &[String]) -> bo
         && !aliases.iter().any(|alias| alias.ends_with(".stand-in"))
 }
 
-/// Returns a copy of a one-off container, relabelled so that it is reachable by name but not
-/// through a service port.
+/// Returns a copy of a `docker compose run` container, relabelled so that it is reachable by its
+/// service's name but not through a ServicePort.
 pub(super) fn as_name_only_instance(container: &Container) -> Container {
     let mut instance = container.clone();
     for (label, _) in container.labels() {

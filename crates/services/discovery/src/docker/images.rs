@@ -38,7 +38,7 @@ pub async fn running_images(client: &DockerClient) -> Result<Vec<ServiceImage>, 
     for container in newest_per_service(&containers) {
         let id = container.image_id.as_deref().unwrap_or_default();
         let image = match client.image(id).await {
-            // A new build may have replaced the image.
+            // The image may no longer exist, because a new build has replaced it.
             Err(EngineError::NotFound { .. }) => None,
             image => Some(image?),
         };

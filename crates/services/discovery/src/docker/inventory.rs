@@ -33,8 +33,9 @@ impl Inventories {
         self.hosts.iter().find(|inventory| inventory.host == host)
     }
 
-    /// Adds a host's response, or `None` if it gave none. The hosts stay sorted by name, so that a
-    /// repeated command reports the same host.
+    /// Adds a host's inventory, or records the host as unanswered if `answer` is `None`. The hosts
+    /// stay sorted by name, so that a command's output does not depend on the order of the
+    /// responses.
     pub fn add_response(&mut self, host: String, answer: Option<Inventory>) {
         match answer {
             Some(inventory) => {
@@ -64,7 +65,7 @@ pub struct Inventory {
     pub chosen: Vec<String>,
 }
 
-/// Returns the inventory of a project, without the name of the host.
+/// Returns a project's inventory on this Docker daemon. The `host` field is left empty.
 ///
 /// # Errors
 /// Fails if the Docker daemon does not respond.

@@ -1,5 +1,5 @@
 //! Tracks the containers of Compose jobs (services that run to completion, such as migrations), so
-//! that a job's lock can follow whether it is running.
+//! that a job's lock can be held while the job is running.
 //!
 //! A job may exit before any listing shows it running, and `docker compose run --rm` removes its
 //! container. Starts are therefore counted from Docker's events.
@@ -39,8 +39,8 @@ pub struct Jobs {
     pub by_name: BTreeMap<String, Job>,
     /// Names of the jobs that have a container.
     pub existing: BTreeSet<String>,
-    /// The existing jobs that start without a lock container, because version 0.4.0 wrote their
-    /// override file.
+    /// Names of the existing jobs that run without the helper container that takes the job's lock.
+    /// Version 0.4.0 deployed jobs that way.
     pub without_lock: BTreeSet<String>,
 }
 
@@ -127,7 +127,8 @@ fn job_containers(containers: &[Container]) -> JobContainers {
             container.label(JOB_LABEL),
         );
         let is_job = label.is_some() || (labels::is_hidden(container) && awaited.contains(job));
-        // `up` never replaces a container that `docker compose run` left behind.
+        // Do not count a stopped `docker compose run` container as lacking a lock container:
+        // `docker compose up` would never replace it.
         let is_left_behind = compose::is_one_off(container) && container.is_stopped();
         let dependencies = label.unwrap_or_default().split_terminator(',');
         let described = JobContainer {
@@ -142,8 +143,9 @@ fn job_containers(containers: &[Container]) -> JobContainers {
 }
 
 impl Jobs {
-    /// Applies a listing and a start event atomically, so that a job that has started and is not
-    /// running is known to have finished.
+    /// Updates the jobs from a container listing and, if given, a start event. Both are applied
+    /// together, so readers can conclude that a job has finished if its start was counted and it is
+    /// not running.
     fn update(&mut self, listed: &JobContainers, started: Option<&JobContainer>) {
         self.is_current = true;
         let job = |container: &JobContainer| container.job.clone();
@@ -160,7 +162,8 @@ impl Jobs {
         }
         for container in listed.values() {
             let job = self.by_name.entry(container.job.clone()).or_default();
-            // Prefer the dependencies of a running container, which are the current ones.
+            // A job may have several containers. Prefer the dependencies of a running one, since a
+            // stopped one may be outdated.
             if !job.is_running {
                 job.dependencies.clone_from(&container.dependencies);
             }

@@ -97,7 +97,7 @@ const VALUE_CHARS_MAX: usize = 200;
 pub struct LabelRules {
     /// Ports of the agent itself, which cannot be ServicePorts.
     pub agent_ports: Vec<u16>,
-    /// The bind address of services.
+    /// The IP address on which this host's proxy listens for ServicePorts.
     pub bind_ip: IpAddr,
     /// Validates an instance's health check, given the host's advertise address and bind address.
     pub check_diagnostics: fn(&Instance, IpAddr, IpAddr) -> Vec<Diagnostic>,
@@ -129,7 +129,8 @@ pub(super) struct MappingContext<'a> {
     pub(super) has_gossip_key: bool,
     /// Address of the container's private ports; `None` means the container's first address.
     pub(super) private_ip: Option<IpAddr>,
-    /// Private ports that this host cannot reach, which are left out.
+    /// Private (unpublished) ports that this host cannot reach. They are left out of the service
+    /// record.
     pub(super) unreachable: &'a [u16],
     /// Ports on which a project's container was seen listening.
     pub(super) observed: &'a [(u16, Protocol)],
@@ -138,13 +139,14 @@ pub(super) struct MappingContext<'a> {
 /// The instance that a container was converted to, and the warnings from that conversion.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct MappedContainer {
-    /// `None` if the container is hidden or restarting, or if its service record is rejected.
+    /// The instance to announce; `None` if the container is hidden or restarting, or if its service
+    /// record is rejected.
     pub(super) instance: Option<Instance>,
     /// Warnings about the container's configuration.
     pub(super) warnings: Vec<Diagnostic>,
 }
 
-/// Whether the API exposes this label's value in some form.
+/// Whether the agent's API shows this label's value in some form.
 pub(super) fn is_label_exposed_by_api(label: &str) -> bool {
     KNOWN_LABELS.contains(&label) || label.starts_with(SERVICE_PORT_LABEL_PREFIX)
 }
@@ -171,8 +173,8 @@ pub(super) fn has_network_label(container: &Container) -> bool {
     container.label(NETWORK_LABEL).is_some()
 }
 
-/// Whether neither `-p` nor the label `SidecarNetwork` opens a port of the container to other
-/// hosts.
+/// Whether a container port is closed to other hosts: it is not published with `-p`, and the
+/// container has no `SidecarNetwork` label.
 fn is_unpublished(container: &Container, port: u16) -> bool {
     let is_published = |listed: &PublishedPort| {
         listed.private() == port
@@ -292,9 +294,9 @@ fn build_service(
         locality: parse_locality(container, warnings),
         traits,
     };
-    // `Locality=any` is the default and is not stored as a policy. An explicit `any` still matters:
-    // without it, callers prefer their own host's instance if that is published on a loopback
-    // address.
+    // `Locality=any` is the default and is not stored as a policy. But if a port is published on a
+    // loopback address, callers prefer the instance on their own host unless the user explicitly
+    // set `any`. Record the explicit label in a tag for that case.
     let locality = container.label(LOCALITY_LABEL).unwrap_or_default();
     let mut announced = service.port_list().iter();
     if locality.trim().eq_ignore_ascii_case("any") && announced.any(Port::is_tunnel_to_loopback) {
@@ -341,7 +343,8 @@ fn rejection_diagnostic(
     service: &Service,
 ) -> Option<Diagnostic> {
     let remark = Diagnostic::new(format!("it is ignored: {}", rejection_reason(service)?));
-    // Renaming the service does not fix an unknown proxy mode.
+    // Suggest the container's name as the service name, unless the proxy mode is unknown: renaming
+    // would not fix that.
     Some(match naming.label().filter(|_| service.mode().is_some()) {
         Some(label) => remark.set_label(label, container.display_name()),
         None => remark,
@@ -376,8 +379,8 @@ fn own_network(container: &Container, advertise_ip: IpAddr) -> Option<ContainerN
     let ports = container.ports().iter();
     let mut published: Vec<u16> = ports.filter_map(PublishedPort::public).collect();
     published.sort_unstable();
-    // Rootless Podman lists no addresses, but only a container with a network of its own publishes
-    // ports.
+    // Rootless Podman lists no addresses, so also look at the ports: a container that publishes a
+    // port must have its own network.
     if (addresses.is_empty() && published.is_empty()) || addresses.contains(&advertise_ip) {
         return None;
     }

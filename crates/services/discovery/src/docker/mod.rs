@@ -124,8 +124,8 @@ pub async fn run(
         published::watch_published_ports(client, config.host_tx.clone(), config.sources_tx.clone());
     let mut watcher = DockerWatcher::new(config, resolver, events);
     tokio::select! {
-        // Poll `published` first: it must set `awaits_published_ports` before the watcher ends the
-        // wait for this source.
+        // Poll `published` first. It must set `awaits_published_ports` before the watcher reports
+        // its first listing, which may let routing start.
         biased;
         () = shutdown.cancelled() => {}
         () = published => {}

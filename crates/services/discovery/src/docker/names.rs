@@ -20,7 +20,8 @@ pub enum ServiceNaming {
 
 /// The default name label, as in Go Sidecar.
 const DEFAULT_NAME_LABEL: &str = "ServiceName";
-/// Maximum size of a compiled pattern, in bytes: names are matched at every listing.
+/// Maximum size of a compiled name pattern, in bytes. The limit keeps matching cheap, since every
+/// container's name is matched at every listing.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 
 impl Default for ServiceNaming {

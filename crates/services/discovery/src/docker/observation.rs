@@ -20,8 +20,8 @@ use super::project::NAMED_PORTS_MAX;
 
 /// How long a new container is polled at the short interval.
 const START_PERIOD: Duration = Duration::from_secs(60);
-/// Polling intervals during and after the start period. A new port must work within 1 s and 10 s
-/// respectively.
+/// Polling intervals during and after [`START_PERIOD`]. They are chosen so that a newly opened port
+/// gets traffic within 1 s and 10 s respectively.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_secs(8);
 /// Intervals between forced reads ([`ForcedReadSchedule`]) for new containers and for all others.
@@ -173,8 +173,8 @@ impl SocketObserver {
 
     fn record_sockets(&mut self, sockets: BoundSockets, now: Instant) {
         let known = self.ports();
-        // The first read needs no confirmation: a restarted agent must not withdraw a port that the
-        // previous agent announced.
+        // A new UDP port must be seen in two reads, except on the first read: a restarted agent
+        // must not withdraw a port that the previous agent announced.
         let is_confirmed = |port: &ContainerPort| {
             port.1 == Protocol::Tcp
                 || self.read_at.is_none()
@@ -218,8 +218,8 @@ impl SocketObserver {
     }
 }
 
-/// Returns the lowest ports that other containers can connect to: up to one more than the limit, so
-/// that callers can tell when it is exceeded.
+/// Returns the ports that other containers can connect to, lowest first. Returns at most one more
+/// than [`NAMED_PORTS_MAX`], so that callers can tell when that limit is exceeded.
 fn server_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
     let tcp = sockets.tcp.iter().map(|address| (address, Protocol::Tcp));
     let udp = sockets

@@ -22,7 +22,7 @@ use crate::parse_bool;
 pub const PLACEMENT_LABEL: &str = "SidecarComposeChoice";
 /// Version of the label's format. Adding a key that older releases can ignore does not change it.
 pub const PLACEMENT_FORMAT_VERSION: u32 = 1;
-/// Compose's label that lists, comma-separated, the files of the `up` that created a container.
+/// Compose's label with the comma-separated Compose files from which a container was created.
 pub const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 
 /// The fields of the placement label that all format versions share.
@@ -32,8 +32,8 @@ pub struct PlacementHeader {
     pub version: u32,
     /// The Compose project name.
     pub project: String,
-    /// Sequence number of the project's placements. An interrupted command leaves two volumes; the
-    /// higher number wins.
+    /// The placement's sequence number within its project. An interrupted command may leave two
+    /// placement volumes; the one with the higher number is used.
     pub number: u64,
 }
 
@@ -53,27 +53,30 @@ pub struct PlacementBody {
     /// File name of the project's first Compose file. Other Compose files in the same directory get
     /// the same project name by default.
     pub file: String,
-    /// Whether the user named the project explicitly. If so, it cannot be part of another project
-    /// that got a different default name by mistake.
+    /// Whether the user named the project explicitly. If so, the agent does not suspect that the
+    /// project is the same as one that another host deployed under a different name.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_explicit_name: bool,
     /// Services that run on this host.
     pub local: BTreeSet<String>,
     /// Services that are meant for `docker compose run`.
     pub tools: BTreeSet<String>,
-    /// All services of the project, each with whether the Compose file shows it to be stateful.
+    /// Maps each service of the project to whether it is stateful according to the Compose file.
     pub has_data: BTreeMap<String, bool>,
-    /// The decisions from which `sidecar compose` regenerates the override file.
+    /// The inputs from which `sidecar compose` regenerates the Compose override file. This crate
+    /// does not interpret them.
     pub decisions: Value,
     /// The services on this host, and the services that they call.
     pub peers: Vec<Peer>,
-    /// The services whose data is on this host, so that this is still known after a `down`.
+    /// The services whose data is on this host. They are stored here because `docker compose down`
+    /// removes the containers that would otherwise show this.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<DataService>,
     /// Local services that `sidecar deploy` accepted although they were not listening on any port.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub portless: BTreeSet<String>,
-    /// Everything else that `sidecar deploy` has recorded about earlier releases.
+    /// What `sidecar deploy` has recorded about earlier releases of the project, beyond the fields
+    /// above. This crate does not interpret it.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub releases: Value,
 }
@@ -86,8 +89,8 @@ pub struct DataService {
     pub service: String,
     /// Whether the service's container is running, paused, or waiting to restart.
     pub is_running: bool,
-    /// When the service's container started, if it is running, or else when it exited. Null if
-    /// there is no container.
+    /// The start time of the service's container if it is running, and its exit time otherwise.
+    /// Null if there is no container.
     pub last_run: Option<Timestamp>,
     /// The paths at which the service mounts data volumes.
     pub volume_paths: Vec<String>,
@@ -152,8 +155,9 @@ pub(super) struct ComposeProjects {
     pub(super) placements: BTreeMap<String, StoredPlacement>,
     /// Running Compose containers, by full ID.
     containers: BTreeMap<String, Container>,
-    /// Projects that have had a container with the labels of our override file. Needed because
-    /// version 0.4.0 stores no placement.
+    /// Projects that have had a container created with the Compose override file of `sidecar
+    /// compose`. This identifies multi-host projects deployed by version 0.4.0, which stores no
+    /// placement.
     known_multi_host: BTreeSet<String>,
 }
 
@@ -188,9 +192,12 @@ impl ComposeProjects {
         self.containers.remove(id);
     }
 
-    /// Removes services that have left the project from the list of project services in a
-    /// container's record. That list comes from a label, which is outdated after such a removal. A
-    /// new host would then mistake the project for a different one.
+    /// Updates the list of project services in a container's tags, dropping the services that the
+    /// stored placement no longer has.
+    ///
+    /// The list comes from a container label, which is not updated when a service is removed from
+    /// the project. With the outdated list, a new host would mistake the project for a different
+    /// one.
     pub(super) fn drop_removed_services(&self, container: &Container, traits: &mut Tags) {
         if let Some(choice) = self.placement_of(container) {
             traits.retain_project_services(|name| choice.has_data.contains_key(name));
@@ -305,8 +312,9 @@ impl MultiHostProject<'_> {
         Some((compose::qualified_service(container)?, uncovered))
     }
 
-    /// Returns the services that have a running caller but no running stand-in, and the running
-    /// services whose ingress container is not running.
+    /// Returns the services that lack a stand-in on this host. Either a caller is running but the
+    /// service's stand-in is not, or the service is running but the stand-in that publishes its
+    /// ports (its ingress) is not.
     fn absent_stand_ins(&self) -> Vec<String> {
         let is_absent = |service: &String| self.running_containers(service).is_empty();
         let absent = |callee: &Peer| {
@@ -336,7 +344,8 @@ impl MultiHostProject<'_> {
         direct.filter_map(with_ids).collect()
     }
 
-    /// Returns the cluster-wide name of `callee` if a running container shares a network with it.
+    /// Returns the `PROJECT/SERVICE` name of `callee` if it has a possible caller: a running
+    /// container of another service on one of its networks.
     fn name_if_called(&self, callee: &Peer) -> Option<String> {
         let mut callers = self.peers().iter().filter(|caller| {
             caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
@@ -394,7 +403,8 @@ impl MultiHostProject<'_> {
     }
 }
 
-/// Whether Compose created the container with our override file.
+/// Whether the container was created with the Compose override file that `sidecar compose`
+/// generates.
 pub(super) fn has_override_file(container: &Container) -> bool {
     project::qualified_name(container).is_some()
         || container.label(project::STAND_IN_LABEL).is_some()

@@ -12,7 +12,7 @@ use crate::parse_bool;
 
 /// Label with the name of the service, such as `shop/db`.
 pub const SERVICE_NAME_LABEL: &str = "SidecarCompose";
-/// Label with the comma-separated services of the project.
+/// Label that lists all services of the project, comma-separated.
 pub const SERVICES_LABEL: &str = "SidecarComposeServices";
 /// Label that says whether the container is stateful. Without it, a container counts as stateful if
 /// it has a writable volume that is not scratch space.
@@ -24,9 +24,10 @@ pub const DATA_LABEL_COPY_VALUE: &str = "copy";
 pub const STAND_IN_LABEL: &str = "SidecarStandIn";
 /// Label of a service whose ports are published on the host by a stand-in (a forwarding container).
 pub const INGRESS_LABEL: &str = "SidecarIngress";
-/// Label of a service that the containers of its host call without a stand-in.
+/// Label that marks a service that containers on the same host call directly, without a stand-in.
 pub const DIRECT_LABEL: &str = "SidecarDirect";
-/// Label of a job that takes a lock. The value lists its dependencies, comma-separated.
+/// Label that marks a job (a service that runs to completion) that holds a lock while it runs. The
+/// value lists the job's dependencies, comma-separated.
 pub const JOB_LABEL: &str = "SidecarComposeJob";
 /// Label of a rollback snapshot. Its value describes the container that the snapshot was taken
 /// from. On a container created by a rollback, the label is present but empty.
@@ -72,8 +73,8 @@ pub(super) fn qualified_name(container: &Container) -> Option<&str> {
         .filter(|name| name.contains('/'))
 }
 
-/// If the container is a running stand-in, returns the service that it stands in for. Lock
-/// containers have the same label but a different command.
+/// If the container is a running stand-in, returns the service that it stands in for. The helper
+/// containers that take a job's lock have the same label, and are told apart by their command.
 pub(super) fn stand_in_service(container: &Container) -> Option<&str> {
     let service = container.label(STAND_IN_LABEL)?;
     (container.is_running() && container.first_argument() == Some("stand-in")).then_some(service)
@@ -101,8 +102,9 @@ fn exposed_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
         .collect()
 }
 
-/// Returns the exposed ports, followed by the other `observed` ones. In this order, an observed
-/// port never displaces a declared one, either at the port limit or as a health check's default.
+/// Returns the container's exposed ports, followed by the other ports on which it was `observed`
+/// listening. Exposed ports come first so that they are kept when the list is truncated, and are
+/// preferred as the default port for health checks.
 pub(super) fn all_ports(
     container: &Container,
     observed: &[(u16, Protocol)],

@@ -31,9 +31,12 @@ const INSPECT_TIMEOUT: Duration = Duration::from_millis(4);
 /// Delay before retrying after a Docker API error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Keeps the host's set of published ports up to date, including those of stopped containers, and
-/// retains it while Docker is unreachable. Runs separately from the watcher, because a new
-/// container starts within milliseconds. The initial routes wait for the first attempt.
+/// Keeps the set of host ports that containers publish up to date, including those of stopped
+/// containers. The set is kept while Docker is unreachable.
+///
+/// This task is separate from the Docker watcher, because it must react in the milliseconds between
+/// a container's creation and its start. The agent's first routes wait until this task has tried
+/// once to read the ports.
 pub(super) async fn watch_published_ports(
     mut client: DockerClient,
     host_tx: watch::Sender<LocalHost>,
@@ -110,9 +113,10 @@ impl PublishedPorts {
         }
     }
 
-    /// Adds a container that is about to start. If the start has begun, Docker delays the
-    /// inspection until it is over. Meanwhile, assume that the container may publish its
-    /// ServicePorts.
+    /// Records the port bindings of a newly created container.
+    ///
+    /// If Docker is already starting the container, the inspection blocks until the start is
+    /// complete. During that wait, assume that the container may publish its ServicePorts, `ports`.
     async fn add_created(&mut self, client: &DockerClient, id: String, ports: BTreeSet<u16>) {
         let host_tx = self.host_tx.clone();
         let mut adding = std::pin::pin!(self.add_container(client, id));

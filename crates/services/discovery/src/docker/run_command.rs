@@ -48,7 +48,8 @@ const RUN_OPTIONS_BY_SETTING: [(&str, &str); 24] = [
     ("/Config/OpenStdin", "-i"),
     ("/Config/Healthcheck/Interval", "--health-interval {}ns"),
 ];
-/// Settings that are handled separately, or that follow from other settings.
+/// Space-separated container settings that need no `docker run` option of their own, because they
+/// are handled separately or follow from other settings.
 const DERIVED_SETTINGS: &str = "Image Labels Env Cmd Entrypoint ExposedPorts PortBindings Volumes VolumesFrom Mounts \
     AttachStdin AttachStdout AttachStderr StdinOnce ArgsEscaped ConsoleSize MaskedPaths ReadonlyPaths";
 /// Docker's default values, which need no option.
@@ -237,8 +238,9 @@ impl<'a> RunCommand<'a> {
         Ok(())
     }
 
-    /// Returns the command that pipes the variables into `docker run`; empty if all are those of
-    /// the image.
+    /// Adds the option that reads the container's environment variables from stdin. Returns the
+    /// shell prefix that pipes them in from the old container, or an empty string if the container
+    /// has only its image's variables.
     fn add_environment(&mut self) -> Result<String, String> {
         let variables = &self.old["Config"]["Env"];
         if is_unset(variables) || *variables == self.image["Config"]["Env"] {
@@ -291,7 +293,7 @@ impl<'a> RunCommand<'a> {
             };
             self.words.push(format!("--entrypoint {program}"));
         }
-        // The tag may belong to a newer image by now.
+        // Use the image ID instead of the tag if the tag now points to a different image.
         let reference = str_or_empty(&config["Image"]);
         let mut names = array_elements(&self.image["RepoTags"])
             .chain(array_elements(&self.image["RepoDigests"]));

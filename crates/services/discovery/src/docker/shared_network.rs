@@ -7,7 +7,8 @@
 
 use docker::Container;
 
-/// Maximum length of a chain of containers that use each other's networks.
+/// Maximum number of `--network container:…` links to follow in order to find the container that
+/// owns a network.
 const OWNER_CHAIN_LENGTH_MAX: usize = 8;
 
 /// The network that a container uses.

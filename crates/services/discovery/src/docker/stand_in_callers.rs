@@ -83,7 +83,8 @@ impl StandInCallers {
         self.add_containers(&client.list_containers().await?.containers);
         loop {
             match events.next().await?.action {
-                // Keep the stream open on errors: the daemon may have begun to shut down.
+                // Ignore a failed listing instead of closing the event stream: the daemon may be
+                // shutting down, and would not accept a new stream.
                 EventAction::Started(id) => {
                     if let Ok(listing) = client.list_running_by_id(&id).await {
                         self.add_containers(&listing.containers);

@@ -9,7 +9,8 @@ use sys::text::{pluralize, truncate_list};
 use super::diagnose::why_not_announced;
 use crate::Instance;
 
-/// Maximum number of containers that are named with their reason; the others are counted.
+/// Maximum number of unreachable containers that the summary lists by name and reason. The others
+/// are only counted.
 const NAMED_CONTAINERS_MAX: usize = 6;
 /// Maximum length of a container's name in the summary, in characters.
 const NAME_CHARS_MAX: usize = 40;

@@ -63,7 +63,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// For this long after resubscribing, events may be replayed ones that are older than the latest
 /// container listing.
 const REPLAY_WINDOW: Duration = Duration::from_secs(10);
-/// Maximum delay that a listing may incur from the inspections needed to suggest fix commands.
+/// Maximum time that one container listing may spend on inspecting containers in order to suggest
+/// fix commands.
 const INSPECT_BUDGET: Duration = Duration::from_secs(2);
 /// Minimum and maximum delay between attempts to reach the Docker daemon.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -119,8 +120,8 @@ pub(super) struct DockerWatcher {
     is_summary_logged: bool,
     /// When the daemon became unreachable; `None` while it is reachable.
     lost_at: Option<Instant>,
-    /// Whether the daemon has been unreachable for longer than the hold time, so that its instances
-    /// were withdrawn.
+    /// Whether the daemon's instances were withdrawn because it has been unreachable for longer
+    /// than [`DockerConfig::hold`].
     is_expired: bool,
     restart: DaemonRestart,
 }
@@ -188,8 +189,8 @@ impl DockerWatcher {
             backoff.reset();
         }
         let lost_at = *self.lost_at.get_or_insert(now);
-        // If only our bind mount of the socket is stale, the daemon and its containers are still
-        // running, so hold them indefinitely.
+        // If the agent's bind mount of the Docker socket is merely stale, the daemon and its
+        // containers are still running. Keep the containers announced without a time limit.
         let is_old_mount = matches!(error, EngineError::StaleMount);
         let hold = self.config.hold.filter(|_| !is_old_mount);
         let is_hanging = matches!(error, EngineError::Timeout(_));
@@ -211,7 +212,7 @@ impl DockerWatcher {
         if self.skips_backoff(error) {
             backoff.reset();
         }
-        // Do not back off past the end of the hold time.
+        // Retry no later than the time at which the held instances would be withdrawn.
         let longest = left.unwrap_or(BACKOFF_MAX).max(BACKOFF_MIN);
         Ok(jittered(backoff.next_delay()).min(longest))
     }
@@ -232,7 +233,8 @@ impl DockerWatcher {
         self.send(SourceEvent::InitDone).await
     }
 
-    /// Runs a session, from the subscription to the failure that ends it.
+    /// Runs one session with the Docker daemon: subscribes to its events, lists the containers, and
+    /// handles events until an error occurs.
     async fn run_session(&mut self) -> Result<Infallible, SessionEnd> {
         self.withdraw_if_daemon_starting().await?;
         self.client.negotiate_api_version().await?;
@@ -318,7 +320,8 @@ impl DockerWatcher {
             EventAction::Signalled { id, signal } => {
                 self.handle_signal(&id, signal, event.at).await?;
             }
-            // A replayed pause may be over by now; the next listing shows it.
+            // A replayed pause or resume event may be out of date, so get the current state from a
+            // listing instead.
             EventAction::Paused(_) | EventAction::Resumed(_) if self.is_replay() => {
                 self.schedule_resync();
             }
@@ -367,7 +370,7 @@ impl DockerWatcher {
         Ok(())
     }
 
-    /// Withdraws a container that has exited, or announces its crash.
+    /// Handles a container's exit: announces it as crashed, or withdraws its instance.
     async fn handle_exit(
         &mut self,
         id: &str,
@@ -437,8 +440,8 @@ impl DockerWatcher {
                 .set_stopping(now + stop::default_grace_period());
             self.mark_leaving(short).await?;
         }
-        // A killed container cannot serve even as the last instance, and Docker takes tens of
-        // milliseconds to report its exit.
+        // Withdraw a killed container immediately. It cannot serve even if it is its service's last
+        // instance, and Docker takes tens of milliseconds to report its exit.
         if signal == SIGKILL {
             self.tracked
                 .entry(id)
@@ -620,8 +623,8 @@ impl DockerWatcher {
         let before = self
             .announced
             .insert(instance.service.id.clone(), instance.clone());
-        // Publish before comparing: the address ownership may have changed even if the instance has
-        // not.
+        // Publish before the early return: the owner of the IP address may have changed even if the
+        // instance has not.
         self.publish_derived_state();
         if before.as_ref() == Some(&instance) {
             return Ok(());
@@ -651,7 +654,8 @@ impl DockerWatcher {
     }
 
     /// Publishes all state derived from the announced instances. Call this before sending their
-    /// events, so that a route never exists without its container's address ownership.
+    /// events, so that routing knows which container owns an IP address before it has a route to
+    /// that address.
     fn publish_derived_state(&mut self) {
         self.report.set_instance_count(self.announced.len());
         self.report.record_container_names(self.announced.values());

@@ -215,7 +215,8 @@ async fn client_credentials(
         let token = token.map(|file| bearer_header(&"tokenFile", &String::from_utf8_lossy(&file)));
         token.transpose()
     });
-    // Like kubectl, prefers the file, which may be newer, and uses `token` if the file has none.
+    // Like kubectl, prefer `tokenFile`, which may be newer. Fall back to the inline `token` if the
+    // file yields no token.
     let token_file = match token_file {
         Err(_) if non_empty(&user.token).is_some() => None,
         token => token?,
@@ -287,7 +288,8 @@ fn parse_header_value(key: &str, text: &str) -> Result<HeaderValue, String> {
     Ok(value)
 }
 
-/// Finds the list entry with this name. The inner `None` means that it has no value.
+/// Finds the list entry with this name. Returns `None` if there is no such entry, and `Some(None)`
+/// if the entry has no value.
 fn find_named<'a, T>(list: &'a Option<Vec<Named<T>>>, name: &str) -> Option<Option<&'a T>> {
     let mut list = list.iter().flatten();
     Some(list.find(|entry| entry.name == name)?.what.as_ref())

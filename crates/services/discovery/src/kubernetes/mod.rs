@@ -73,8 +73,8 @@ pub struct KubernetesConfig {
     pub hold: Option<Duration>,
 }
 
-/// Follows the API until `shutdown`, or until the receiver of `events` is closed. `node` is the
-/// name of this host, in gossip and in the cluster.
+/// Runs Kubernetes discovery until `shutdown`, or until the receiver of `events_tx` is closed.
+/// `node` is this host's name, both in gossip and as a Kubernetes node.
 pub async fn run(
     config: KubernetesConfig,
     node: String,
@@ -227,7 +227,8 @@ impl KubernetesSource {
                 let left = self.lost_at.get_or_insert_with(Instant::now).elapsed();
                 let left = self.hold.map(|hold| hold.saturating_sub(left));
                 self.unwatched.insert(T::PLURAL, Some(problem));
-                // Report one outage as one stable problem, whichever watch failed last.
+                // One outage makes several watches fail. Always report the first one's problem, so
+                // that the message does not change with each retry.
                 if let Some(first) = self.unwatched.values().flatten().next().cloned() {
                     self.report
                         .mark_lost("unreachable", first, self.store.instance_count(), left);
@@ -293,8 +294,8 @@ impl KubernetesSource {
 
     /// Returns when the instances are withdrawn if the API server stays unreachable.
     fn hold_expires_at(&self) -> Option<Instant> {
-        // The hold time also applies before the first listing, because the cluster still has the
-        // instances that the previous agent announced.
+        // The time limit applies even before the first listing, because other hosts still have the
+        // instances that the agent announced before it restarted.
         self.lost_at
             .filter(|_| !self.is_expired)?
             .checked_add(self.hold?)

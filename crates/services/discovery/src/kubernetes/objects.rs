@@ -15,7 +15,8 @@ pub(super) const NAME_LABEL: &str = "ServiceName";
 pub(super) const DISCOVER_LABEL: &str = "SidecarDiscover";
 /// Label with a pod's proxy mode.
 pub(super) const MODE_LABEL: &str = "ProxyMode";
-/// Annotation with the name of a pod's main container. Others may have been injected before it.
+/// Annotation that names a pod's main container. The first container may not be the main one, since
+/// others can be injected before it.
 const CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
 
 /// A Kubernetes resource type (pod, Service or node), reduced to the fields that discovery needs.

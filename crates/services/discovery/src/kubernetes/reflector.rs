@@ -34,9 +34,10 @@ pub(super) enum ReflectorEvent<T> {
     Event(ObjectEvent<T>),
     /// The watch has started: from now on every change is reported.
     Watching,
-    /// The server no longer has all changes, so the objects are listed again.
+    /// The objects are being listed again, because the server no longer has the change history
+    /// needed to resume the watch.
     Listing,
-    /// Changes are not reported at the moment, for this reason.
+    /// The watch has failed, and reports no changes until it recovers. Holds the problem to report.
     Lost(Problem),
 }
 
@@ -179,7 +180,8 @@ impl<T: KubernetesObject> ReflectorTask<T> {
             return None;
         }
         if matches!(error, ReflectorError::Api(_)) {
-            // The cluster may come back in another state.
+            // List all objects again after the outage: the cluster may come back with different
+            // data, for example from a backup.
             self.list_watch.relist();
         }
         Some(ReflectorEvent::Lost(self.outage_problem(error)))

@@ -23,7 +23,8 @@ const OBJECTS_MAX: usize = 300_000;
 const REASON_CHARS_MAX: usize = 300;
 /// The health check type that uses the pod's readiness.
 const READINESS_CHECK_KIND: &str = "Kubernetes";
-/// Notice for a terminating pod. That happens in every rollout, so it is not a problem.
+/// Notice for a terminating pod. Pods terminate in every rollout, so this is not reported as a
+/// problem.
 pub(super) const TERMINATING_NOTICE: &str = "it is terminating and gets no new connections";
 
 /// The result of applying a Kubernetes event: instance events, and the pods' diagnostics.
@@ -331,7 +332,7 @@ fn node_ports_for_pod(
     ports
 }
 
-/// The objects of one kind, as last listed and changed since.
+/// A cache of the objects of one kind: the last listing, with all later changes applied.
 #[derive(Debug)]
 struct ObjectStore<T> {
     current: BTreeMap<String, T>,

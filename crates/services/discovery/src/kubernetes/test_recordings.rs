@@ -34,7 +34,7 @@ pub(crate) fn body(name: &str) -> String {
     body
 }
 
-/// The objects of a list.
+/// Returns the `items` of a recorded list response.
 pub(crate) fn items(name: &str) -> Vec<Value> {
     let mut list: Value = serde_json::from_str(&body(name)).expect("lists are JSON");
     match list["items"].take() {

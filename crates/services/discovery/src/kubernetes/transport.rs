@@ -28,10 +28,11 @@ use net::{
 
 /// Maximum size of one page of a list response, in bytes.
 const PAGE_BYTES_MAX: usize = 64 << 20;
-/// Minimum interval between watches, so that a server that ends each at once is not queried
-/// continuously.
+/// Minimum time between the starts of two watches. It prevents a busy loop if the server ends every
+/// watch immediately.
 const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Idle timeout of a watch, in case the server's closing of it was lost on the network.
+/// Idle timeout of a watch. It only fires if the server has ended the watch but this host did not
+/// learn of it.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS + 5);
 /// Keepalive interval. A server that vanished is detected after about three times this.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -149,7 +150,8 @@ impl Transport {
         {
             return Ok((head, body, connection));
         }
-        // Servers may close idle connections at any time.
+        // There is no usable idle connection (the server may close one at any time), so open a new
+        // one.
         let mut connection = self.connect(credentials).await?;
         let (head, body) = connection.send(request).await?;
         Ok((head, body, connection))
@@ -196,7 +198,7 @@ fn build_http_request(
     Ok(request)
 }
 
-/// Value of `Retry-After` in seconds, the form that API servers use.
+/// Parses a `Retry-After` header given in seconds, the form that API servers use.
 fn parse_retry_after(value: &HeaderValue) -> Option<Duration> {
     let seconds = value.to_str().ok()?.trim().parse().ok()?;
     Some(Duration::from_secs(seconds).min(RETRY_AFTER_MAX))

@@ -17,7 +17,7 @@ use super::objects::{KeyedObject, KubernetesObject};
 use net::lines::{Line, LineBuffer};
 use net::percent_encoded;
 
-/// Number of objects in a page of a listing: some megabytes.
+/// Maximum number of objects to request per page of a listing. A full page is a few megabytes.
 const PAGE_OBJECTS_MAX: u32 = 250;
 /// Time for which the server keeps a watch open, in seconds.
 pub(super) const WATCH_TIMEOUT_SECONDS: u64 = 290;
@@ -182,7 +182,8 @@ impl<T: KubernetesObject> ListWatch<T> {
         Ok(())
     }
 
-    /// Starts a watch. Drops an incomplete line of the last one, as the server repeats that change.
+    /// Prepares for a new watch. Drops any incomplete line from the previous watch, since the
+    /// server will send that event again.
     pub(super) fn start_watch(&mut self) {
         self.lines = LineBuffer::new(OBJECT_BYTES_MAX);
     }
@@ -194,7 +195,8 @@ impl<T: KubernetesObject> ListWatch<T> {
     pub(super) fn receive_watch_bytes(&mut self, bytes: &[u8]) -> Result<(), WatchError> {
         self.lines.push(bytes);
         while let Some(line) = self.lines.pop() {
-            // An unreadable change requires a listing, as the next watch would repeat it.
+            // Reset the position first, so that a line that cannot be parsed leads to a new
+            // listing. Resuming the watch would only deliver the same line again.
             let position = std::mem::replace(&mut self.position, ListPosition::Start);
             let Line::Whole(line) = line else {
                 return Err(WatchError::TooLong);
@@ -218,7 +220,8 @@ impl<T: KubernetesObject> ListWatch<T> {
                     let message = object["message"].as_str().unwrap_or_default();
                     return Err(self.handle_error(code.unwrap_or_default(), message));
                 }
-                // A bookmark contains only a version.
+                // Ignore other events, such as `BOOKMARK`, which only carries the resource version
+                // stored above.
                 _ => {}
             }
         }

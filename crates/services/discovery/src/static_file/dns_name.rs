@@ -56,8 +56,8 @@ impl DnsName {
             return;
         };
         self.outage = None;
-        // If the old address is still listed, the preferred IP family has just become available.
-        // That is not a failover.
+        // If DNS still lists the old address, this is not a failover. The switch only happened
+        // because an address of the preferred IP family has become available.
         if listed.contains(&old) {
             return;
         }
@@ -98,8 +98,8 @@ impl DnsName {
         Vec::from_iter(addresses.flat_map(|ip| self.tcp_ports().map(move |port| (ip, port))))
     }
 
-    /// For the host's own name, records which addresses its servers listen on. Returns whether that
-    /// changed.
+    /// If this DNS name is the host's own name, records from the port `tests` which addresses each
+    /// server listens on. Returns whether that changed.
     pub(super) fn update_listen_scopes(&mut self, tests: &PortTests, local_ip: IpAddr) -> bool {
         let (Some(own_ports), Some(address)) = (&mut self.own_ports, self.address) else {
             return false;

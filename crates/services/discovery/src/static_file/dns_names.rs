@@ -63,8 +63,8 @@ impl DnsNames {
         config: &StaticConfig,
         host_tx: watch::Sender<LocalHost>,
     ) -> Self {
-        // Prefer the IP family of the advertised address: other hosts connect too, and are known to
-        // support it.
+        // Prefer the IP family of the advertised address. Other hosts connect to the resolved
+        // address too, and are known to support that family.
         let mut tracker =
             NameTracker::new(resolver, RESOLVE_INTERVAL).preferring_family_of(config.advertise_ip);
         // Start from the previous agent's addresses, so that a failover during the agent's restart
@@ -86,8 +86,8 @@ impl DnsNames {
         }
     }
 
-    /// Follows the names of `instances` from now on, and waits for the addresses of new ones, at
-    /// most for `timeout`.
+    /// Starts tracking the DNS names that `instances` use, and waits up to `timeout` for new names
+    /// to resolve.
     pub async fn track_names(&mut self, instances: &[Instance], timeout: Duration) {
         self.set_instances(instances);
         self.tracker.wait_for_first_results(timeout).await;
@@ -256,7 +256,8 @@ impl DnsNames {
             };
             former.extend(name.former.abandoned_addresses());
             if name.own_ports.is_some() {
-                // The service may be meant for each host's own clients, like a cache.
+                // A service listed under this host's own name may be meant for local clients, like
+                // a per-host cache. So prefer the local instance by default.
                 locality = locality.or(Some(LocalityPolicy::Host));
             }
         }
@@ -293,7 +294,8 @@ impl DnsNames {
     }
 }
 
-/// Returns the name to resolve for a port, in lower case, and the real port.
+/// If a port's `IP` field is a DNS name, returns that name in lower case, with the port's protocol
+/// and number.
 fn dns_name_and_port(port: &Port) -> Option<(String, PortKey)> {
     let key = (port.protocol()?, port.port);
     (port.service_port != 0 && Port::is_dns_name(&port.ip))

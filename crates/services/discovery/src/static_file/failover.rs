@@ -10,8 +10,8 @@ use std::{net::IpAddr, time::Duration};
 use sys::backoff::Backoff;
 use tokio::time::Instant;
 
-/// How long an address may refuse all connections while its health check still passes. That check
-/// may use another address, or none.
+/// How long an address may refuse all connections before a failover, even though the health check
+/// passes. The check may target another address, or not connect at all.
 const REFUSING_DURATION_MAX: Duration = Duration::from_secs(10);
 /// Backoff between rounds of trying all other addresses.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(60));
@@ -21,7 +21,8 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::f
 pub(super) enum CheckSummary {
     /// At least one instance is healthy, or not known to be failing.
     Passing,
-    /// All instances are failing, but have not failed at the current address yet.
+    /// All instances are failing, but the failures are from an earlier address: not all have been
+    /// checked at the current one yet.
     Pending,
     Failed,
 }
@@ -40,7 +41,7 @@ pub(super) struct AddressHealth {
 /// A period in which the addresses of a name have not worked.
 #[derive(Debug)]
 pub(super) struct DnsNameOutage {
-    /// Since when the address in use has accepted no connection.
+    /// When the address in use stopped accepting connections on all ports.
     closed_since: Option<Instant>,
     /// The address to return to between rounds of trying the others.
     first_address: Option<IpAddr>,

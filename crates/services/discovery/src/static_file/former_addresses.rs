@@ -14,12 +14,14 @@ const CHANGE_SERIES_GAP: Duration = Duration::from_secs(300);
 /// Maximum number of address changes in a series that still count as failovers: a failover and its
 /// failback. More changes mean that the name rotates.
 const FAILOVERS_PER_SERIES_MAX: u32 = 2;
-/// A rotation is over after this many times the longest gap between its changes.
+/// A DNS name stops counting as round-robin once its address has been stable for this multiple of
+/// the longest gap between its changes.
 const ROTATION_END_GAP_FACTOR: u32 = 3;
 /// Minimum time without a change before a rotation is over. Name servers with inconsistent caches
 /// cause a short rotation after a failover.
 const ROTATION_QUIET_TIME_MIN: Duration = Duration::from_secs(15);
-/// Maximum number of addresses to remember. They are gossiped, and a name may never repeat one.
+/// Maximum number of former addresses to remember per DNS name. They are gossiped, and a name may
+/// keep resolving to new ones indefinitely.
 const REMEMBERED_ADDRESSES_MAX: usize = 4;
 
 /// The recent addresses of one name.
@@ -28,11 +30,12 @@ pub(super) struct FormerAddresses {
     /// The name's previous addresses, oldest first. Excludes the current one.
     addresses: Vec<IpAddr>,
     series: Option<ChangeSeries>,
-    /// End of the current rotation, unless the name changes again.
+    /// When the DNS name stops counting as round-robin, unless its address changes again before
+    /// then.
     rotates_until: Option<Instant>,
 }
 
-/// Changes that have followed each other within [`CHANGE_SERIES_GAP`].
+/// A series of address changes, each less than [`CHANGE_SERIES_GAP`] after the previous one.
 #[derive(Debug, Clone, Copy)]
 struct ChangeSeries {
     changes: u32,
@@ -41,7 +44,7 @@ struct ChangeSeries {
 }
 
 impl FormerAddresses {
-    /// Records that the name has another address in use, for whatever reason.
+    /// Records that the address in use has changed from `old` to `new`, for whatever reason.
     pub(super) fn record_switch(&mut self, old: IpAddr, new: IpAddr) {
         self.addresses
             .retain(|address| ![old, new].contains(address));
@@ -71,7 +74,8 @@ impl FormerAddresses {
         self.series = Some(series);
     }
 
-    /// Ends a rotation whose next change is overdue. Returns whether there was one.
+    /// Marks the DNS name as no longer rotating if its next address change is overdue. Returns
+    /// whether a rotation ended.
     pub(super) fn end_rotation(&mut self, now: Instant) -> bool {
         self.rotates_until.take_if(|until| *until <= now).is_some()
     }

@@ -1,5 +1,5 @@
-//! The host's own name in the static file. Many systems resolve it to a loopback address, which no
-//! other host can use. Pure.
+//! Detects DNS names in the static file that are this host's own name. Many systems resolve that
+//! name to a loopback address, which no other host can use. Pure.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -19,12 +19,14 @@ pub(super) fn is_own_name(name: &str, address: IpAddr, hostnames: &[String]) -> 
 /// The addresses on which the server of a port listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum ListenScope {
-    /// Only on the loopback address that the name resolves to, which is then announced.
+    /// The server listens only on the loopback address that the name resolves to, so that address
+    /// is announced.
     #[default]
     Loopback,
-    /// Only on the advertised address, which is announced.
+    /// The server listens only on the advertised address, so that address is announced.
     Advertised,
-    /// On both. The advertised address is announced, and this host uses the loopback address.
+    /// The server listens on both the loopback and the advertised address. The advertised address
+    /// is announced, and this host connects to the loopback address.
     Both,
 }
 

@@ -63,9 +63,9 @@ pub(super) struct RawCheck {
     pub(super) fall: Count,
 }
 
-/// Parses an object as Go does: unknown keys are ignored, the last of repeated keys counts, `null`
-/// changes nothing. The content is validated at the end of the object, so that the error has its
-/// line.
+/// Implements `Deserialize` for a JSON object with Go's rules: unknown keys are ignored, the last
+/// of repeated keys wins, and `null` changes nothing. The value is validated when the object ends,
+/// so that an error gets that line number.
 macro_rules! object {
     ($type:ident, $expected:literal, { $($key:literal => $field:ident),+ $(,)? }) => {
         impl<'de> Deserialize<'de> for $type {
@@ -317,7 +317,7 @@ impl<'de> Deserialize<'de> for Headers {
     }
 }
 
-/// The value of a label, written as text or as a boolean; empty when not given.
+/// The value of a load-balancing setting, written as a string or a boolean; empty when not given.
 #[derive(Debug, Default)]
 struct Setting(String);
 

@@ -88,8 +88,10 @@ pub(super) fn tcp_check(text: &str, instance: &Instance) -> Result<Check, String
     })
 }
 
-/// Builds the default check for a project's instance; `None` if it declares no TCP port. A worker
-/// may open a port briefly, and has not failed when it closes it.
+/// Builds the default check for a project's instance, which passes if any of its TCP ports is open.
+///
+/// Returns `None` if the container declares no TCP port. Ports that were only observed are not
+/// enough: a worker may open a port briefly, and has not failed when it closes it.
 pub(super) fn any_tcp_check(instance: &Instance) -> Option<Check> {
     let ports = instance.service.port_list().iter();
     let ports = ports.filter(|port| port.is_private() && port.protocol() == Some(Protocol::Tcp));

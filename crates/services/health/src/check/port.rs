@@ -18,8 +18,8 @@ use net::connector::Address;
 const SUGGESTED_PORTS_MAX: usize = 4;
 /// The example ServicePort in suggested fixes for instances that have none.
 const SERVICE_PORT_EXAMPLE: u16 = 10080;
-/// Ports of servers that do not speak HTTP. Those that HTTP servers use as well, such as 9000 and
-/// 9092, are left out.
+/// Well-known ports of servers that do not speak HTTP. Ports that HTTP servers also use, such as
+/// 9000 and 9092, are left out.
 const NON_HTTP_PORTS: [u16; 34] = [
     21, 22, 23, 53, 389, 445, 636, // FTP, SSH, Telnet, DNS, LDAP, SMB
     25, 110, 143, 465, 587, 993, 995, // mail
@@ -53,9 +53,9 @@ pub(super) fn default_authority(instance: &Instance, advertise_ip: IpAddr) -> Op
     Some(format!("{address}:{}", port.port))
 }
 
-/// The first TCP port with a ServicePort; without one, the first TCP port. Ports of a container are
-/// taken in order of the container port, since Docker lists them in any order. Private ports come
-/// last.
+/// Returns the port to check by default: the first TCP port with a ServicePort, or else the first
+/// TCP port. A container's ports are ordered by container port, since Docker lists them in any
+/// order. Private ports come last.
 pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
     let ports = instance.service.port_list().iter();
     let tcp = ports.filter(|port| port.protocol() == Some(Protocol::Tcp));
@@ -66,8 +66,8 @@ pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
     tcp.min_by_key(|port| (port.is_private(), port.service_port == 0, order(port)))
 }
 
-/// Whether an instance gets no default check because all its public ports are UDP. A failing check
-/// of a private port would take those out of service.
+/// Whether all of an instance's public ports are UDP. Such an instance gets no default check, since
+/// a failing check of a private TCP port would take the UDP ports out of service.
 pub(super) fn are_public_ports_all_udp(instance: &Instance) -> bool {
     let ports = instance.service.port_list();
     ports.iter().any(|port| !port.is_private())

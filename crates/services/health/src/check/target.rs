@@ -16,8 +16,8 @@ use crate::arguments;
 use discovery::{ContainerNetworkInfo, Diagnostic, Instance};
 use net::connector::Address;
 
-/// Commands that request their URL from the host. Others, such as `docker exec`, may request it
-/// from inside the container.
+/// Commands that certainly send their HTTP request from the host. Other commands, such as `docker
+/// exec`, may send it from inside the container.
 const HTTP_CLIENTS: [&str; 2] = ["curl", "wget"];
 /// DNS zones in which service names resolve to the proxy.
 const SERVICE_DNS_ZONES: [&str; 2] = [".sidecar", ".sidecar.local"];
@@ -25,7 +25,8 @@ const SERVICE_DNS_ZONES: [&str; 2] = [".sidecar", ".sidecar.local"];
 /// A check whose address is not that of its instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum WrongTarget {
-    /// The check's result says nothing about the instance, even if it passes.
+    /// The address is certainly wrong, so the check's result says nothing about the instance, even
+    /// if it passes.
     Certain(Diagnostic),
     /// The address may be intentional, e.g. with an `/etc/hosts` entry or a server on the host.
     /// This is only shown if the check gets no response.
@@ -99,7 +100,8 @@ fn find_target_error<'a>(
     let by_service_port = ports.clone().find(|port| port.service_port == number);
     let by_real_port = ports.clone().find(|port| port.port == number);
     if is_data_plane {
-        // A host process that listens on this port on all addresses may respond directly.
+        // The check targets the proxy's address. That is no error if the instance uses the host's
+        // network and this port: it may listen on all addresses, and respond itself.
         let may_answer = instance.own_network.is_none() && by_real_port.is_some();
         return (by_service_port.is_some() && !may_answer).then_some(TargetError {
             reason: "the port of its own service, which is routed to any \
@@ -121,8 +123,8 @@ fn find_target_error<'a>(
     let is_plain =
         kind != CheckKind::External && !fields.any(|field| field.eq_ignore_ascii_case("host"));
     if network.names.contains(&name) {
-        // A ServicePort is wrong whatever the name resolves to, since the container has no such
-        // port.
+        // The container's name may resolve on the host after all. But if the port is only a
+        // ServicePort, the check is wrong in any case, since the container has no such port.
         let is_service_port = by_service_port.is_some() && by_inner_port.or(by_real_port).is_none();
         return Some(TargetError {
             reason: "but the check runs on the host, and only containers know that name",

@@ -1,4 +1,4 @@
-//! The result of a check as operators see it.
+//! Converts the result of a health check to the form that is shown to operators.
 
 use std::time::Duration;
 

@@ -31,7 +31,8 @@ pub(super) const START_PERIOD: Duration = Duration::from_secs(30);
 struct CarriedState {
     last: Option<CheckEvidence>,
     findings: CheckFindings,
-    /// Kept because a new reporter would log each ongoing problem as resolved and raised again.
+    /// Carried over because a new reporter would log each ongoing problem as resolved, and then as
+    /// new.
     reporter: Reporter,
     starting_until: Option<Instant>,
     fault: Option<ListenFault>,
@@ -65,7 +66,8 @@ impl<P: Probe> HealthChecker<P> {
             return update;
         }
 
-        // A container that crashes or starts again is another process: its results start over.
+        // Discard the previous results if the container has crashed or has restarted after a crash:
+        // they describe a different process.
         let previous =
             previous.filter(|previous| previous.plan.crash().is_some() == plan.crash().is_some());
         let state = self.initial_state(&instance.service, &plan, previous.as_ref(), predecessor);
@@ -95,7 +97,8 @@ impl<P: Probe> HealthChecker<P> {
         plan
     }
 
-    /// Returns the state in which the check of `plan` begins.
+    /// Returns the check state with which `plan` starts, based on the instance's `previous` state
+    /// or that of its `predecessor`.
     fn initial_state(
         &self,
         service: &Service,
@@ -107,8 +110,8 @@ impl<P: Probe> HealthChecker<P> {
             Some(previous) => previous.state.clone(),
             None => self.inherited_state(predecessor),
         };
-        // The status stays, but the results of another check do not count towards the thresholds of
-        // this one.
+        // If the check has changed, keep the status but reset the streak: results of the old check
+        // must not count towards the new check's thresholds.
         if !previous.is_some_and(|previous| previous.plan.is_same_check(plan)) {
             let (name, instance) = (&service.name, &service.id);
             let (kind, check) = (plan.kind.as_str(), &plan.check);
@@ -167,8 +170,8 @@ impl<P: Probe> HealthChecker<P> {
         }
     }
 
-    /// Stores an instance whose check has begun, and shows its status and problems. Returns the
-    /// update for the catalog.
+    /// Stores an instance whose check has started, and publishes its status and problems. Returns
+    /// the update for the catalog.
     fn store_and_publish(&mut self, mut monitored: MonitoredInstance) -> LocalUpdate {
         monitored.report_problems();
         let update = monitored.to_local_update();
@@ -194,7 +197,8 @@ impl<P: Probe> HealthChecker<P> {
     fn inherited_state(&self, predecessor: Option<&str>) -> CheckState {
         let former = predecessor.and_then(|id| self.monitored.get(id));
         let mut state = former.map_or_else(CheckState::new, |former| former.state.clone());
-        // Forget the predecessor's flapping: the change may be the fix for it.
+        // Reset the predecessor's flap penalty, since the replacement may have fixed the cause of
+        // the flapping.
         state.clear_penalty();
         state
     }

@@ -39,14 +39,15 @@ impl MonitoredInstance {
             .set(self.config_problem().into_iter().chain(lasting));
     }
 
-    /// Whether the instance is in its start period, in which failures are expected. Docker has its
-    /// own start period for its checks.
+    /// Whether the instance is in its start period, in which check failures are expected. Always
+    /// false for a check with a constant result, such as Docker's, which has its own start period.
     fn is_starting(&self) -> bool {
         self.starting_until.is_some() && !self.plan.check.has_constant_result()
     }
 
-    /// The problem of a container that refuses its clients although its check, such as a
-    /// HEALTHCHECK, does not fail.
+    /// Returns a problem if the container refuses its clients' connections although its health
+    /// check is not failing. That can happen with a Docker HEALTHCHECK, which runs inside the
+    /// container.
     fn connection_refused_problem(&self) -> Option<Problem> {
         let fault = self.fault.as_ref().filter(|fault| fault.is_certain)?;
         let problem = self
@@ -68,8 +69,8 @@ impl MonitoredInstance {
         }
         let mut problem = self.base_warning(" has an invalid health check");
         problem.what = format!("{}: {}", self.display_name(), texts.join("; "));
-        // An unusable check may be caused by a wrong port label, so include the source's fix then
-        // too.
+        // Add the discovery source's fix if a notice suggests edits. Also add it for an unusable
+        // check, which may be caused by a wrong port label.
         let is_unusable = matches!(self.plan.check, Check::Unusable { .. });
         let has_edits = self.notices().any(|notice| !notice.edits.is_empty());
         Some(if has_edits || is_unusable {
@@ -111,8 +112,8 @@ impl MonitoredInstance {
         let problem = problem.because(&cause);
         let has_answered = self.findings.has_answered;
         let is_explained = plan.failure_cause(has_answered).is_some();
-        // Docker's userland proxy accepts connections for a container that refuses them, which
-        // looks like a response.
+        // A certain listening fault explains the failure even if the check seemed to get a
+        // response: Docker's userland proxy accepts connections that the container then refuses.
         if let Some(fault) = &self.fault
             && (fault.is_certain || (!has_answered && plan.check.needs_connection()))
             && !is_explained
@@ -163,8 +164,8 @@ impl MonitoredInstance {
         format!("instance {id} of service {name:?}")
     }
 
-    /// Creates the base warning for this instance. The constant `fault` is public; everything added
-    /// later is visible only to operators.
+    /// Creates a warning whose headline is the instance's name followed by `fault`. The headline is
+    /// public; details added later are visible only to operators.
     fn base_warning(&self, fault: &'static str) -> Problem {
         let what = self.display_name() + fault;
         let problem = Problem::warning("check", &what).about(&self.service.id);

@@ -18,14 +18,15 @@ use crate::{
     trial::TrialVerdict,
 };
 
-/// Initial and maximum backoff between tests of named ports that are not open yet.
+/// Initial and maximum delay between tests of the ports that stand-ins forward to, while some of
+/// them are not open yet.
 const PORT_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const PORT_BACKOFF_MAX: Duration = Duration::from_secs(3);
 
 /// A message from an instance's check task to the health checker.
 pub(super) enum TaskReport {
     Checked(Box<CheckOutcome>),
-    /// The named ports that refuse connections.
+    /// Lists the ports that stand-ins forward to and that refuse connections.
     Refusing {
         id: String,
         generation: u64,
@@ -68,8 +69,8 @@ impl<P: Probe> CheckTask<P> {
             let started = Instant::now();
             let mut outcome = None;
             if check_at.is_some_and(|at| at <= started) {
-                // Boxed, so that the tasks of a thousand instances do not hold this memory between
-                // two checks.
+                // Box the future, so that its memory is freed between checks. There may be a
+                // thousand of these tasks.
                 let checked = Box::pin(self.check(&mut check, &mut trial, policy.timeout)).await;
                 let due = schedule.next_check_at(started, Instant::now(), checked.result.is_ok());
                 check_at = (!check.has_constant_result()).then_some(due);

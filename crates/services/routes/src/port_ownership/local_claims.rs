@@ -50,13 +50,13 @@ use crate::instance_address::{is_host_only, is_loopback, target_from_record};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LocalClaimState {
-    /// The claim holds the port, but no instance has passed a check yet. Records show this as
-    /// `Holding`, so that they do not change for uncontested ports.
+    /// The claim holds the port, but no instance has passed a health check yet. It is announced as
+    /// `Holding`, so that passing the first check does not change the claim state in the record.
     Untried,
     /// The claim holds the port ([`ClaimState::Holding`]).
     Holding,
-    /// The claim holds the port until the lost host of the previous holder returns
-    /// ([`ClaimState::Acting`]).
+    /// The claim holds the port provisionally, because the previous holder's host is unreachable.
+    /// It gives the port back if that host returns ([`ClaimState::Acting`]).
     Acting,
     /// The claim waits for the port to become free ([`ClaimState::Waiting`]).
     Waiting,
@@ -127,7 +127,8 @@ pub struct LocalClaims {
 #[derive(Debug, Clone, Copy)]
 struct ClaimEntry {
     state: LocalClaimState,
-    /// Whether this agent decided the state, rather than a previous one.
+    /// Whether the running agent has decided the state; false for a state loaded from the previous
+    /// agent's file.
     is_decided: bool,
     /// Whether no instance had the claim at the last sweep.
     is_unused: bool,
@@ -141,14 +142,16 @@ struct RelatedClaims<'a> {
     holder: Option<(ClaimState, &'a Service)>,
     /// The strongest record with the same claim that is not waiting.
     sibling: Option<(ClaimState, &'a Service)>,
-    /// The claim state of another instance's record with the same claim that is alive or draining.
+    /// The strongest claim state among the other instances that make the same claim, hold the port,
+    /// and are alive or draining.
     proven: Option<ClaimState>,
 }
 
 /// The reservations that concern a claim.
 #[derive(Debug)]
 struct ClaimReservations {
-    /// The state in which the claim's own service left the port, while that is still reserved.
+    /// If the port is still reserved for the claim's own service, the claim state that the service
+    /// last had.
     own: Option<ClaimState>,
     /// Claims that the same workload made under other names. Their reservations do not block it.
     former_claims: Vec<PortClaim>,
@@ -177,7 +180,7 @@ impl LocalClaims {
         }
     }
 
-    /// Updates the state of this host, which determines which claims of other hosts it cannot
+    /// Stores this host's current state. It is needed to skip claims on ports that this host cannot
     /// reach.
     pub fn set_host(&mut self, host: &LocalHost) {
         if self.host != *host {
@@ -204,14 +207,15 @@ impl LocalClaims {
         ports.filter_map(move |port| claim_of(record, port))
     }
 
-    /// Whether a claim without a live conflict still depends on other instances: it is waiting, or
-    /// its port is reserved for another service.
+    /// Whether a claim is waiting, or its port is reserved for another service. Such a claim
+    /// depends on other instances even if no live record conflicts with it.
     pub fn is_contested(&self, claim: &PortClaim, now: Instant) -> bool {
         self.local_state(claim) == Some(LocalClaimState::Waiting)
             || self.reservations.conflicting(claim, now).next().is_some()
     }
 
-    /// Whether a record has a claim that conflicts with `claim` and counts on this host.
+    /// Whether `record` has a claim that conflicts with `claim`, ignoring ports that only another
+    /// host can route to.
     pub fn conflicts_with(&self, record: &Service, claim: &PortClaim) -> bool {
         let mut claims = self.routable_claims(record);
         claims.any(|(other, _)| other.conflicts_with(claim))
@@ -254,9 +258,9 @@ impl LocalClaims {
                 }
             }
             if has_rival(&claim) {
-                // A conflicting claim that is waiting only matters to claims that have never been
-                // healthy. Otherwise, with many conflicting claims, each would trigger a new
-                // decision for all the others.
+                // A waiting claim can only affect conflicting claims that have never passed a
+                // health check, so only decide those again. Otherwise, with many conflicting
+                // claims, each would trigger a new decision for all the others.
                 let is_rival = |own: &&PortClaim| own.conflicts_with(&claim);
                 match claim_state {
                     ClaimState::Waiting => {
@@ -295,12 +299,13 @@ impl LocalClaims {
         self.waits.deadlines().next().map(|(until, _)| *until)
     }
 
-    /// Decides the state of a claim that `contenders`, instances of this host, make. `records` are
-    /// all live records that concern the claim. Returns whether the state has changed.
+    /// Decides whether `claim` holds its port or waits. `contenders` are this host's instances that
+    /// make the claim, and `records` are all live records that concern it. Returns whether the
+    /// claim's state has changed.
     ///
-    /// An instance that is older than this agent may have held the port under a previous agent that
-    /// left no trace of it. Such an instance does not wait like a new one: it competes with the
-    /// current holder by age, if `may_be_junior` returns true for that holder.
+    /// An instance that was running before this agent started may already have held the port, even
+    /// if the previous agent left no record of that. Such an instance does not wait like a new one.
+    /// If `may_be_junior` returns true for the current holder, the two are ranked by age instead.
     pub fn decide_claim(
         &mut self,
         claim: &PortClaim,
@@ -322,19 +327,20 @@ impl LocalClaims {
         let reserved = self.reservations_for(claim, contenders, now);
         let wait = self.waits.remove(claim).unwrap_or_default();
 
-        // First determine the state that the claim wants, then whether a conflicting claim blocks
-        // it.
+        // First determine the state that the claim would get if nothing blocked it. Then check
+        // whether a conflicting claim blocks it.
         let check = best_check_result(contenders);
         let wanted = wanted_state(current, check, &survey, &reserved, &wait, now);
-        // If the service holds the port, or did a moment ago, the claim is not new and rule 1 does
-        // not apply.
+        // If the service holds the port, or did a moment ago, the claim is not new. It then need
+        // not wait for a conflicting holder (rule 1 in the module documentation).
         let is_established = survey.sibling.is_some() || reserved.own.is_some();
         let is_unknown = |own: &LocalClaimant<'_>| own.is_found_at_start && own.announced.is_none();
         let has_unknown_past = is_first && contenders.iter().any(is_unknown);
         let may_contend = |holder| is_established || has_unknown_past && may_be_junior(holder);
         let is_blocked = match survey.holder {
-            // Rules 1 and 5. A new claim waits whatever its age, or an old container that starts
-            // again would take the port.
+            // Rules 1 and 5 in the module documentation: a new claim waits for the holder, and an
+            // established one only if the holder outranks it. Age must not help a new claim, or an
+            // old container that starts again would take the port.
             Some((_, holder)) => !may_contend(holder) || survey.holder_outranks(wanted, contenders),
             // Rule 2: without a holder, only another service's reservation blocks a new claim.
             None => !is_established && reserved.conflicting.is_some(),
@@ -351,8 +357,9 @@ impl LocalClaims {
             LocalClaimState::Waiting => {
                 let holder = survey.holder.map(|(_, holder)| holder);
                 if holder.is_some() {
-                    // Drop our own reservation. It may come from the tombstones of an older agent,
-                    // whose claims never waited.
+                    // Another service holds the port, so drop this claim's reservation. The
+                    // reservation may stem from the tombstones of an older agent version, which
+                    // never marked claims as waiting.
                     self.reservations.remove(claim);
                 }
                 self.waits
@@ -389,8 +396,8 @@ impl LocalClaims {
         });
     }
 
-    /// Returns a claim's initial state after the agent starts. The previous agent's record is more
-    /// reliable than its state file, but less detailed.
+    /// Returns a claim's initial state after the agent starts, from the previous agent's catalog
+    /// record and state file. The record is more reliable than the file, but less detailed.
     fn state_after_restart(
         &mut self,
         claim: &PortClaim,
@@ -399,7 +406,7 @@ impl LocalClaims {
     ) -> LocalClaimState {
         let records = contenders.iter().filter_map(|own| own.announced);
         let announced = records.flat_map(|record| {
-            // The number is compared first, as a record may have a thousand ports.
+            // Filter by port number before building claims, as a record may have a thousand ports.
             let ports = record
                 .port_list()
                 .iter()
@@ -408,8 +415,9 @@ impl LocalClaims {
                 .filter_map(|port| claim_of(record, port))
                 .filter(|(other, _)| other == claim);
             // Without a state file, assume that the instance was healthy before and keeps the port.
-            // But a claim that other hosts have never routed must not start to block the port's
-            // owner.
+            // The exception is a port that only this host can reach, on an instance that is not
+            // serving. Other hosts have never routed that claim, so it must not start to block the
+            // port's owner.
             let is_doubtful = |port| self.is_host_only_port(record, port) && !has_served(record);
             same.map(move |(_, port)| (port.claim_state, is_doubtful(port)))
         });
@@ -422,7 +430,8 @@ impl LocalClaims {
             _ => LocalClaimState::Untried,
         };
         if state == LocalClaimState::Waiting {
-            // The holder may have gone just now, or its agent may be starting, too.
+            // Wait for a full reservation period: the holder may have only just gone away, or its
+            // agent may be restarting too.
             let wait = ClaimWait {
                 until: Some(now + RESERVATION_TTL),
                 is_holder_lost: true,
@@ -445,7 +454,8 @@ impl LocalClaims {
         let own: BTreeSet<_> = own.collect();
         let mut survey = RelatedClaims::default();
         for &record in records {
-            // The record of a contender may still have its previous name or mode.
+            // Recognise this claim's own instances by host and ID, since their catalog records may
+            // still have an old service name or proxy mode.
             let is_own = own.contains(&(&record.hostname, &record.id));
             for (other, claim_state) in self.routable_claims(record) {
                 let holding = (claim_state != ClaimState::Waiting).then_some((claim_state, record));
@@ -490,7 +500,8 @@ impl LocalClaims {
         claims.map(|(claim, port)| (claim, port.claim_state))
     }
 
-    /// Whether only the host of an instance can route to this port.
+    /// Whether the port is at a host-local address, such as loopback, so that only the instance's
+    /// own host can route to it.
     fn is_host_only_port(&self, record: &Service, port: &Port) -> bool {
         let is_loopback_shared = self.host.address.as_ref().is_some_and(is_loopback);
         let target = port
@@ -501,7 +512,8 @@ impl LocalClaims {
                 .is_some_and(|target| is_host_only(port, target, &self.host, is_loopback_shared))
     }
 
-    /// Whether a contender's workload recently made this claim under another service name.
+    /// Whether `claim` was recently made by the same workload as one of the `contenders`, before
+    /// its service was renamed.
     fn is_former_claim(
         &self,
         claim: &PortClaim,
@@ -544,16 +556,18 @@ fn wanted_state(
     let is_renamed = !reserved.former_claims.is_empty();
     let is_free = survey.holder.is_none() && (is_renamed || wait.is_over(now));
     match (current, survey.proven.or(reserved.own), check) {
-        // A failed check never takes a port away: its clients would reach another service.
+        // A claim that holds the port keeps it even if its check fails. Otherwise its clients would
+        // reach another service.
         (Holding | Acting, ..) => current,
-        // The port belongs to the service, so a further or replacing instance needs no check of its
-        // own.
+        // The service already owns the port, so an additional or replacement instance inherits that
+        // state without passing a check first.
         (_, Some(inherited), _) => LocalClaimState::from_claim_state(inherited),
         (Untried, None, ClaimCheckResult::Passed) => Holding,
-        // Rule 4: a container that has never worked must not keep the port from one that may.
+        // Rule 4 in the module documentation: an instance that has never passed a check gives up
+        // the port, so that a conflicting one can try.
         (Untried, None, ClaimCheckResult::Failed) if survey.has_conflict => Waiting,
-        // Rule 3. Without the check, two broken claims would pass the port back and forth by rule
-        // 4.
+        // Rule 3 in the module documentation: only a healthy instance takes a free port. Otherwise
+        // two failing claims would pass the port back and forth under rule 4.
         (Waiting, None, ClaimCheckResult::Passed) if is_free => wait.next_state(),
         (Untried | Waiting, None, _) => current,
     }
@@ -592,8 +606,9 @@ impl ClaimWait {
         !self.is_holder_portless && self.until.is_none_or(|until| until <= now)
     }
 
-    /// Applies rule 6 to a change of the holder's record. Needed because the holder's tombstone
-    /// reserves no port that it has already lost.
+    /// Extends the wait if the holder's record no longer has the contested port, as for a container
+    /// in a restart loop (rule 6 in the module documentation). A reservation would not cover this
+    /// case, since a tombstone only reserves the ports that it still lists.
     fn apply_holder_change(&mut self, claim: &PortClaim, change: &Change, now: Instant) {
         let record = &*change.service;
         let claims = Vec::from_iter(LocalClaims::claims_of(record).map(|(claim, _)| claim));
@@ -614,8 +629,8 @@ impl ClaimWait {
         }
     }
 
-    /// Returns the updated wait: for `holder` if there is one, else for `reservation`, else
-    /// unchanged.
+    /// Returns this wait updated to wait for `holder` or, if there is none, for the end of
+    /// `reservation`. With neither, the wait keeps its deadline.
     fn updated_for(self, holder: Option<&Service>, reservation: Option<Reservation>) -> Self {
         match (holder, reservation) {
             (Some(holder), _) => Self {

@@ -1,4 +1,5 @@
-//! Reserves ports for a service whose holding instance recently went away, on any host. Pure.
+//! Keeps a ServicePort reserved for its service for a short time after the instance that held it
+//! has gone, whichever host that instance ran on. Pure.
 
 use std::{
     collections::BTreeMap,
@@ -31,8 +32,8 @@ pub(super) struct Reservation {
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
     by_claim: BTreeMap<PortClaim, Reservation>,
-    /// Workloads that recently gave up a claim, with the expiry of the reservation that this may
-    /// have caused.
+    /// The workloads that recently gave up a claim, each with the time at which any resulting
+    /// reservation expires.
     ended: BTreeMap<(PortClaim, WorkloadIdentity), Instant>,
 }
 
@@ -56,8 +57,9 @@ impl Reservations {
         let passed = match change.previous {
             Status::Tombstone => return false,
             Status::Draining => {
-                // Drop other services' reservations too. They predate this holder, and a starting
-                // agent creates them from old tombstones.
+                // A drained instance leaves no reservation. Also drop other services' reservations
+                // of the port: they are older than this instance's claim, and may exist because a
+                // starting agent creates reservations from old tombstones.
                 self.by_claim.retain(|other, _| !other.has_same_port(claim));
                 return false;
             }
@@ -99,9 +101,9 @@ impl Reservations {
         )
     }
 
-    /// Transfers the reservations of a renamed service's former names to its new one. They keep
-    /// blocking this host's waiting claims, which may be decided before the service's record shows
-    /// that it holds the port.
+    /// Moves the reservations of a renamed service from its former names to its new name. They are
+    /// kept rather than dropped, because this host's waiting claims may be decided before the
+    /// renamed service's record shows that it holds the port.
     pub(super) fn transfer_from_former_names(
         &mut self,
         claim: &PortClaim,

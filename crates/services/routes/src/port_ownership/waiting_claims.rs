@@ -17,9 +17,9 @@ pub(super) struct ClaimWait {
     pub(super) holder: Option<InstanceKey>,
     /// When the other service's reservation expires.
     pub(super) until: Option<Instant>,
-    /// Whether the holder may still be running on a host that this one cannot see.
+    /// Whether the holder may still be running, on a host that this host cannot reach.
     pub(super) is_holder_lost: bool,
-    /// Whether this host has seen the holder serve.
+    /// Whether this host has seen the port's holder alive or draining.
     pub(super) has_holder_served: bool,
     /// Whether the holder still exists but has no ports.
     pub(super) is_holder_portless: bool,

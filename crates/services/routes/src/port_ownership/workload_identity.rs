@@ -9,7 +9,7 @@ use catalog::{PortClaim, Service};
 /// What identifies an instance on this host across a rename of its service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Workload<'a> {
-    /// A target of the static file, which its address identifies.
+    /// An entry of the static file. It is identified by its address.
     Static,
     /// Any other instance, with the names of its container and its Compose service, if it has any.
     Named(&'a [String]),

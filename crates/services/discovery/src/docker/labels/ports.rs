@@ -100,7 +100,7 @@ fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
     private
 }
 
-/// Returns the container with the `inspected` ports added, as far as they may be private ports.
+/// Returns a copy of the container that also has those `inspected` ports that may be private ports.
 /// This is needed because Docker's listing omits all ports of a container that is on an internal
 /// network or shares another container's network.
 pub(in crate::docker) fn with_unlisted_ports(
@@ -117,8 +117,8 @@ pub(in crate::docker) fn with_unlisted_ports(
     )
 }
 
-/// Whether a `ServicePort_` label names a port that is not published, or the container has named
-/// ports.
+/// Whether the container may have private ports: a `ServicePort_` label names an unpublished port,
+/// or stand-ins forward to the container's ports.
 pub(in crate::docker) fn may_have_private_ports(container: &Container) -> bool {
     let labels = container.labels();
     let mut ports = labels
@@ -187,7 +187,8 @@ impl ContainerPorts {
         }
     }
 
-    /// Adds a tunnel port for each ServicePort that is only published on a loopback address.
+    /// For each ServicePort that is only published on a loopback address, adds a port entry that
+    /// other hosts reach through a tunnel.
     pub(super) fn add_tunnels_to_loopback(&mut self) {
         let is_loopback =
             |port: &Port| Service::address_of(port).is_some_and(|ip| ip.is_loopback());

@@ -68,7 +68,8 @@ fn leading_port(text: &str) -> Option<u16> {
     digits.parse().ok().filter(|port| *port != 0)
 }
 
-/// A ServicePort that is probably free, and the same for all instances of a service.
+/// Returns a ServicePort to suggest. It is probably unused, and all instances of a service get the
+/// same suggestion.
 pub(super) fn spare_service_port(service: &str, port: u16) -> u16 {
     let mix = |hash: u16, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
     SPARE_PORT_RANGE_START + service.bytes().fold(port, mix) % 10_000

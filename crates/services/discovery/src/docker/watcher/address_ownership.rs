@@ -1,5 +1,5 @@
-//! Determines the address ownership ([`AddressOwnership`]) of containers with private ports. The
-//! proxy uses it to tell a container from a later one that reuses its IP.
+//! Records which container owns the IP address of a private port ([`AddressOwnership`]). The proxy
+//! uses this to avoid connecting to a later container that reuses the address.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use super::{
 };
 use net::{address_ownership::has_lost_address, interfaces::bridge_port};
 
-/// Maximum length of a chain of containers that use the network of the next one.
+/// Maximum number of `--network container:…` links to follow in order to find the container that
+/// owns a network.
 const OWNER_CHAIN_LENGTH_MAX: usize = 8;
 
 impl DockerWatcher {

@@ -20,7 +20,8 @@ use super::{
 };
 use crate::containers::{CallerIndex, CallerKey, RunningCaller};
 
-/// Maximum length of a caller's name, in bytes. The labels of hidden containers are not validated.
+/// Maximum length of a calling container's service name, in bytes. Needed because the labels of
+/// unannounced containers are not validated.
 const NAME_BYTES_MAX: usize = 255;
 
 /// Which containers a listing covers.
@@ -85,8 +86,8 @@ impl DockerWatcher {
             && event_override != Some(EventOverride::Ended)
     }
 
-    /// Describes a container as a caller. One that shares another container's network has that
-    /// container's IP, and is therefore given its name too.
+    /// Builds a container's entry for the caller index. A container that shares another container's
+    /// network has the same IP address, so it gets that container's service name too.
     fn describe_caller(
         &self,
         container: &Container,

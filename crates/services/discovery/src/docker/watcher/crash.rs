@@ -24,8 +24,7 @@ use super::{
 };
 use crate::{Crash, Instance, SourceEvent};
 
-/// Time for which the crash of a container with `--rm` is announced, and the maximum number of such
-/// crashes.
+/// How long a crashed `--rm` container stays announced after Docker has removed it.
 const REMOVED_CRASH_TTL: Duration = Duration::from_secs(3600);
 const REMOVED_CRASHES_MAX: usize = 256;
 
@@ -44,8 +43,8 @@ impl DockerWatcher {
         if self.is_stopping(id) || self.is_stopped(id) {
             return None;
         }
-        // A failed `docker compose run` command is not a crash, even while it counts as an
-        // instance.
+        // A failing `docker compose run` command is not a crash, even if `--use-aliases` made its
+        // container an instance of the service.
         let tracked = self.tracked.get(id);
         if tracked.is_some_and(|tracked| tracked.has_service_alias == Some(true)) {
             return None;
@@ -117,7 +116,8 @@ impl DockerWatcher {
         }
         let removes_itself = match self.client.inspect(id).await {
             Ok(container) => container.removes_itself,
-            // Only auto-removal deletes a container this fast, unless the event is a replayed one.
+            // If the container is already gone so soon after its exit, it must have had `--rm`.
+            // That does not follow for a replayed event, which may be old.
             Err(error) => matches!(error, EngineError::NotFound { .. }) && !self.is_replay(),
         };
         let Some(instance) = self
@@ -141,15 +141,16 @@ impl DockerWatcher {
         self.announced.get(id).and_then(crash_kept_until).is_some()
     }
 
-    /// Returns the crashes of removed containers that remain announced in addition to the `listed`
-    /// instances.
+    /// Returns the crashed `--rm` containers that stay announced although Docker has removed them.
+    /// Skips those that have expired, or that one of the `listed` instances replaces.
     pub(super) fn kept_crashes(&self, listed: &[Instance]) -> Vec<Instance> {
         let all = self.announced.values();
         let kept = all.filter(|instance| is_crash_outdated(instance, listed.iter()) == Some(false));
         kept.take(REMOVED_CRASHES_MAX).cloned().collect()
     }
 
-    /// Withdraws the crashes of removed containers that have expired or are replaced.
+    /// Withdraws each crashed `--rm` container that has been announced for long enough, or whose
+    /// service has a running instance again.
     pub(super) async fn withdraw_outdated_crashes(&mut self) -> Result<(), SessionEnd> {
         let mut outdated = Vec::new();
         for (id, instance) in &self.announced {
@@ -255,8 +256,8 @@ fn crash_kept_until(instance: &Instance) -> Option<Instant> {
     instance.crash.as_ref()?.kept_until
 }
 
-/// Whether the crash of a removed container has expired, or its service runs again; `None` for any
-/// other instance.
+/// For a crashed `--rm` container, returns whether to stop announcing it: its time is up, or one of
+/// `others` runs the same service. Returns `None` for any other instance.
 fn is_crash_outdated<'a>(
     instance: &Instance,
     mut others: impl Iterator<Item = &'a Instance>,

@@ -96,7 +96,7 @@ impl DockerWatcher {
         let private = self
             .find_private_ports(container, is_stopping || is_paused)
             .await;
-        // The inspection shows ports that the listing leaves out.
+        // Add the ports that Docker's inspection shows but its listing leaves out.
         let exposing = private
             .as_ref()
             .map(|private| labels::with_unlisted_ports(container, &private.inspected.ports));
@@ -205,8 +205,9 @@ impl DockerWatcher {
     }
 
     /// Adds to `warnings` the configuration errors that take extra Docker requests to detect.
-    /// Returns the notice about an isolated network, if that needs no fix, and the edits that the
-    /// container's correction must include.
+    ///
+    /// Returns an informational notice if the container is on an isolated network and needs no fix.
+    /// Also returns the edits that the container's suggested fix must include.
     async fn add_inspected_diagnostics(
         &mut self,
         container: &Container,
@@ -274,7 +275,8 @@ impl DockerWatcher {
             (Some(listed), _) => Some(listed),
             (None, KnownHealth::Checked(inspected)) => Some(inspected),
             (None, KnownHealth::NoCheck) => None,
-            // Without any information, the last known health stays.
+            // Neither the listing nor an inspection gave a result, so keep the last announced
+            // health.
             (None, KnownHealth::Unknown) => {
                 let previous = self.announced.get(short);
                 let previous = previous.map(|instance| instance.engine_health.clone());

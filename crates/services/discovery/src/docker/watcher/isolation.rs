@@ -60,7 +60,8 @@ const TESTED_ADDRESSES_MAX: usize = 4;
 /// Timeout of a container's first connection test, which blocks event handling. Over a bridge, the
 /// response takes microseconds.
 const FIRST_TEST_TIMEOUT: Duration = Duration::from_millis(100);
-/// Timeout of later tests, long enough for one TCP retransmission, and the interval between them.
+/// Timeout of the connection tests after a container's first one. It is long enough for one TCP
+/// retransmission.
 const TEST_TIMEOUT: Duration = Duration::from_millis(1500);
 const TEST_INTERVAL: Duration = Duration::from_secs(3);
 /// Start of 240.0.0.0/5, the reserved range that provides placeholder addresses for containers
@@ -130,8 +131,9 @@ impl PrivatePorts {
         }
     }
 
-    /// Whether the address ownership must be fetched from Docker again, because it has ended or
-    /// more details are now available.
+    /// Whether to determine again which container owns the IP address. That is needed if the
+    /// recorded owner has lost the address, or if a detail that was unknown, such as the bridge
+    /// port, is now available.
     fn is_ownership_stale(&self) -> bool {
         match self.residence {
             AddressOwnership::Unknown => !self.reachability.ip.is_unspecified(),
@@ -252,9 +254,10 @@ impl PrivatePorts {
 }
 
 impl DockerWatcher {
-    /// Determines how to reach a container's private ports, and its address ownership. `None` if it
-    /// is hidden or has no private ports. A container that is leaving keeps its previous result for
-    /// as long as it owns its address.
+    /// Determines how to reach a container's private ports, and records that the container owns its
+    /// IP address. Returns `None` if the container is hidden or has no private ports. A stopping or
+    /// paused container (`is_leaving`) keeps its previous result for as long as it owns its
+    /// address.
     pub(super) async fn find_private_ports(
         &mut self,
         container: &Container,
@@ -277,9 +280,9 @@ impl DockerWatcher {
         Some(private)
     }
 
-    /// Chooses the address for a container's record: its own, unless another container may have the
-    /// same one. A placeholder is derived from the container ID, so that a restarted agent picks
-    /// the same.
+    /// Chooses the IP address for a container's service record. This is the container's own
+    /// address, unless another container may have the same one; then it is a placeholder address.
+    /// The placeholder is derived from the container ID, so that it survives an agent restart.
     fn ip_to_announce(&self, id: &str, way: &Reachability) -> IpAddr {
         let Some(entrance) = way.namespace.filter(|_| !way.is_bridged) else {
             return way.ip;
@@ -348,7 +351,7 @@ impl DockerWatcher {
             && (inspected.process.is_none() || engine == DaemonLocation::Unknown)
             && previous.target.process.is_some()
         {
-            // The container has just exited, or Docker is not responding.
+            // The container has just exited, or Docker is not responding. Keep the previous result.
             return previous.clone();
         }
         let ports = labels::private_ports(
@@ -358,8 +361,8 @@ impl DockerWatcher {
         target.ports.extend(ports.into_iter().map(|(port, _)| port));
         target.ports.dedup();
         for (network, address) in addresses {
-            // A network whose driver is empty may be a bridge too, since a Docker socket proxy may
-            // hide the driver.
+            // Treat an empty driver name as a possible bridge, since a Docker socket proxy may deny
+            // the inspection of the network.
             if engine == DaemonLocation::Host
                 && target.bridged.len() < TESTED_ADDRESSES_MAX
                 && ["bridge", ""].contains(&&*self.cached_network(network).await.driver)
@@ -481,7 +484,7 @@ impl DockerWatcher {
     /// Returns the network with this name, cached. Its driver is empty if the inspection fails.
     async fn cached_network(&mut self, name: &str) -> &Network {
         if !self.networks.contains_key(name) {
-            // A Docker socket proxy may deny the request.
+            // A Docker socket proxy may deny the request, so a failure is only logged.
             let network = self.client.network(name).await.unwrap_or_else(|error| {
                 tracing::debug!(network = name, %error, "cannot inspect a network");
                 Network::default()
@@ -540,7 +543,8 @@ fn unrouted_ports_diagnostic(container: &Container, network: &str) -> Option<Dia
             .ports()
             .iter()
             .filter(|listed| listed.private() == port);
-        // With `-p`, the port is listed with an address, although it has no number on the host.
+        // On a routed bridge, a port given to `-p` is listed with a host address but no host port.
+        // So a port without any address still needs `-p`.
         if listed.clone().all(|listed| listed.ip().is_empty()) {
             let is_udp = listed.next().is_some_and(|listed| listed.kind() == "udp");
             let suffix = if is_udp { "/udp" } else { "" };

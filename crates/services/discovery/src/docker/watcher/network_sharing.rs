@@ -20,8 +20,8 @@ use crate::Instance;
 
 /// Why a container that shares another container's network is not announced.
 enum NetworkFault {
-    /// The named owner has received a stop signal or has just exited. This is not reported as a
-    /// problem yet.
+    /// The container that owns the network, named here, has received a stop signal or has just
+    /// exited. This is not reported as a problem yet.
     Ending(String),
     Lost(Problem),
 }
@@ -139,7 +139,7 @@ impl DockerWatcher {
         }))
     }
 
-    /// Whether other containers use the network of this one.
+    /// Whether other containers share the network of container `id`.
     pub(super) fn has_network_users(&self, id: &str) -> bool {
         let mut owners = self
             .tracked
@@ -148,7 +148,7 @@ impl DockerWatcher {
         owners.any(|owner| owner.as_str() == short_id(id))
     }
 
-    /// Refreshes the containers that use the network of this one.
+    /// Refreshes the containers that share the network of container `id`.
     pub(super) async fn refresh_network_users(&mut self, id: &str) -> Result<(), SessionEnd> {
         if self.has_network_users(id) {
             self.resync().await?;

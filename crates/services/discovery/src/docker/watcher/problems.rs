@@ -149,7 +149,8 @@ impl DockerWatcher {
             Ok(container) => container,
             Err(error) => return matches!(error, EngineError::NotFound { .. }),
         };
-        // The events for the container's first exit and restart may still be queued.
+        // Also check for a recent exit, since the events for the container's first exit and restart
+        // may not have been handled yet.
         let lately = Timestamp::from(SystemTime::now()).minus(RESTART_LOOP_OVER_AFTER);
         container.ended_at.is_some_and(|at| {
             container.process.is_none()

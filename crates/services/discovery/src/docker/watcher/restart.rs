@@ -22,7 +22,7 @@ use crate::{Instance, SourceEvent};
 /// the first port (Docker 20.10).
 const STARTUP_PING_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Progress of the restart of a daemon that reassigns its containers' ports.
+/// Tracks a restart of the Docker daemon during which the daemon may give its containers new ports.
 #[derive(Debug)]
 pub(super) enum DaemonRestart {
     /// The daemon has not exited.
@@ -70,8 +70,8 @@ impl DockerWatcher {
         Ok(())
     }
 
-    /// Whether a container is stopping and its exit can be detected through the kernel. It may
-    /// serve until then.
+    /// Whether a container is stopping and its process is known, so that its exit can be detected
+    /// without Docker. Such a container can stay announced until it exits.
     fn is_stopping_observably(&self, id: &str) -> bool {
         self.is_stopping(id)
             && self.announced_private_ports().any(|(other, private)| {

@@ -50,7 +50,8 @@ pub(super) struct TrackedContainer {
     /// If the container is in a restart loop: when the loop counts as over, and the problem to
     /// report.
     pub(super) restart: Option<(Instant, Problem)>,
-    /// The cached remedy and fix command, which took an inspection to build.
+    /// The suggested fix for the container's configuration, as text and as a command. Cached
+    /// because building it requires an inspection.
     pub(super) advice: Option<CachedAdvice>,
     /// The environment variables that resemble labels; `None` until inspected.
     pub(super) variables: Option<Variables>,
@@ -67,7 +68,8 @@ pub(super) struct TrackedContainer {
     pub(super) observation: Option<SocketObserver>,
 }
 
-/// `((subject, correction), (remedy, command))`: a cache key and the advice cached for it.
+/// A cached fix suggestion, as `((subject, correction), (remedy, command))`. The first pair is the
+/// cache key, and the second is the value.
 pub(super) type CachedAdvice = ((String, String), (String, String));
 
 /// A container state that an event reported. It overrides Docker's listings, which may lag behind.
@@ -106,7 +108,7 @@ pub(super) enum ListedState {
     Stopped,
 }
 
-/// Difference between a listing and an event that it should reflect by now.
+/// How a container listing contradicts an earlier event, although Docker has had time to catch up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListingContradiction {
     /// The container has exited but is still listed as running. Docker may just be slow.
@@ -181,8 +183,9 @@ impl TrackedContainers {
 }
 
 impl TrackedContainer {
-    /// Resets the state for a new run. Keeps the restart loop, and the time at which the container
-    /// joined its networks just before.
+    /// Resets the state when the container starts. Keeps `restart`, since a restart loop spans
+    /// several runs, and `connected_at`, since a container joins its networks just before it
+    /// starts.
     pub(super) fn on_start(&mut self) {
         self.event_override = None;
         self.is_stopped = false;
@@ -216,7 +219,8 @@ impl TrackedContainer {
             };
             return None;
         };
-        // Keep `is_stopped` while the listing may be older than the exit.
+        // The container is listed as running, so clear `is_stopped`, unless it exited so recently
+        // that the listing may be out of date.
         self.is_stopped &= in_effect == Some(EventOverride::Ended);
         self.restart.take_if(|(until, _)| *until <= now);
         self.connected_at = None;

@@ -39,7 +39,8 @@ pub(in crate::docker::watcher) struct ReachabilityTarget {
     pub(super) ports: Vec<u16>,
     /// The container's IP addresses, in order of preference.
     pub(super) addresses: Vec<IpAddr>,
-    /// The addresses that are on bridge networks of a daemon in this host's network namespace.
+    /// Those of the container's addresses that are on a bridge network. Empty unless the Docker
+    /// daemon runs in this host's network namespace.
     pub(super) bridged: Vec<IpNet>,
 }
 
@@ -50,8 +51,8 @@ pub(in crate::docker::watcher) struct Reachability {
     pub(super) ip: IpAddr,
     /// Whether `ip` is on a bridge of this host.
     pub(super) is_bridged: bool,
-    /// Whether the address also means something else on this host: the host itself, or a container
-    /// of another daemon.
+    /// Whether, from this host, `ip` leads somewhere other than the container: to the host itself,
+    /// or to a container of another daemon.
     pub(super) is_ambiguous: bool,
     /// The container's network namespace, if connections must be made from inside it.
     pub(super) namespace: Option<NetworkNamespace>,
@@ -133,8 +134,8 @@ impl ReachabilityTarget {
         match (self.find_namespace(ip), answers) {
             (Ok(entrance), None) => {
                 way.namespace = Some(entrance);
-                // The container's own firewall may drop the packets, as for the routing mesh of a
-                // swarm.
+                // Test from inside the namespace too: the container's own firewall may drop the
+                // packets, as it does on a swarm's routing mesh.
                 let inside = self.test_ports(ip, Some(entrance), limit).await;
                 way.unreachable = self.unresponsive_ports(&inside);
             }
@@ -147,8 +148,9 @@ impl ReachabilityTarget {
                         .any(|(inside, direct)| inside > direct)
                 };
                 if is_better(&answers) && !answers.contains(&ConnectOutcome::Silent) {
-                    // Test again: either a firewall rejects the packets, or the server has only
-                    // just started listening.
+                    // The ports did better from inside than directly. Either a firewall rejects
+                    // direct connections, or the server started listening between the two tests.
+                    // Repeat the direct test to find out which.
                     answers = self.test_ports(ip, None, limit).await;
                 }
                 way.namespace = is_better(&answers).then_some(entrance);
@@ -283,7 +285,8 @@ async fn test_port(
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
             ConnectOutcome::Refused
         }
-        // Running out of sockets or ports on this host must not withdraw the container's port.
+        // This host has run out of sockets or local ports. Count the container's port as reachable,
+        // so that it is not withdrawn.
         Ok(Err(error))
             if is_resource_exhaustion(&error)
                 || error.kind() == io::ErrorKind::AddrNotAvailable =>
@@ -297,8 +300,8 @@ async fn test_port(
 /// Whether this PID belongs to the container. Docker's PIDs may refer to another PID namespace or
 /// another host.
 pub(in crate::docker::watcher) fn is_process_of(process: u32, id: &str) -> bool {
-    // Rootless containers may have no cgroup, but the ID always appears in a mount such as
-    // `/etc/hostname`.
+    // A rootless container may have no cgroup, so also search the process's mounts. The container
+    // ID always appears in the source path of a mount such as `/etc/hostname`.
     ["cgroup", "mountinfo"].iter().any(|file| {
         let content = fs::read_to_string(format!("/proc/{process}/{file}"));
         content.is_ok_and(|content| content.contains(id))
